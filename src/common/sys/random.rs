@@ -1,30 +1,28 @@
-//! Identifiers made of randomness, all from the operating system's generator.
+//! Random keys and identifiers from the operating system's generator.
 
 use ring::rand::{SecureRandom as _, SystemRandom};
 use uuid::Uuid;
 
-/// Random bytes, for keys.
+/// Returns cryptographically secure random bytes.
 pub fn bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).expect("Linux has random numbers for whoever waits until it has started");
+    SystemRandom::new().fill(&mut bytes).expect("getrandom does not fail on Linux, it blocks until the generator is seeded");
     bytes
 }
 
-/// 16 hexadecimal characters: 64 random bits.
+/// Returns 64 random bits as 16 hexadecimal digits.
 pub fn hex16() -> String {
-    let (high, _) = Uuid::new_v4().as_u64_pair();
-    // Two nibbles of a version-4 UUID's upper half are fixed (RFC 9562 §5.4): fold the lower half in.
-    let (_, low) = Uuid::new_v4().as_u64_pair();
-    format!("{:016x}", high ^ low.rotate_left(32))
+    format!("{:016x}", bits())
 }
 
-/// 64 random bits, for jitter.
+/// Returns a random `u64` for jitter and sampling. Not suitable for keys.
 pub fn bits() -> u64 {
-    // The lower half of a version-4 UUID has two fixed bits at its top: the rest is random.
-    Uuid::new_v4().as_u64_pair().1
+    // Each half of a version-4 UUID has fixed bits (RFC 9562 §5.4). They are at different positions, so XOR hides them.
+    let (high, low) = Uuid::new_v4().as_u64_pair();
+    high ^ low
 }
 
-/// A UUIDv7 (RFC 9562 §5.7): sorts by time, unique without coordination.
+/// Returns a UUIDv7 (RFC 9562 §5.7), which sorts by time and is unique without coordination.
 pub fn uuid_v7() -> String {
     Uuid::now_v7().to_string()
 }
@@ -32,6 +30,13 @@ pub fn uuid_v7() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// `trace.sample` compares the whole number with a threshold, so a fixed bit would distort the sampling rate.
+    #[test]
+    fn no_random_bit_is_fixed() {
+        let (any, all) = (0..200).map(|_| bits()).fold((0, u64::MAX), |(any, all), bits| (any | bits, all & bits));
+        assert_eq!((any, all), (u64::MAX, 0));
+    }
 
     #[test]
     fn identifiers_have_their_length_and_differ() {
