@@ -1,9 +1,12 @@
-//! How fast the cloud stores what waits in Pulsar: in files, against Pulsar's official Go client that only receives the same events; and in
-//! PostgreSQL by batches, against a plain client that inserts as many rows at once.
+//! Measures how fast the cloud stores a Pulsar backlog.
 //!
-//! `deploy/bench.sh cloud -- [--events 1000000] [--bytes 256] [--rows 200000]` builds the client and calls this.
+//! The file sink is compared with Pulsar's official Go client, which only receives the events. The PostgreSQL sink is
+//! compared with a plain client that inserts batches of the same size.
+//!
+//! `deploy/bench.sh cloud -- [--events 1000000] [--bytes 256] [--rows 200000]` builds the client and runs this
+//! benchmark.
 
-#![allow(clippy::unwrap_used)] // a bench ends where it fails
+#![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -20,7 +23,7 @@ use support::postgres::Postgres;
 
 const DEVICES: u64 = 50;
 
-/// Rows at once, and what the reports that this project began with say of their own service; the last one is the default.
+/// Batch sizes, with the rates claimed in the reports that this project started from. The last size is the default.
 const REPORTED: [(u64, f64); 3] = [(100, 2_200.0), (500, 4_100.0), (5000, 4_100.0)];
 
 fn main() {
@@ -63,7 +66,7 @@ fn argument(name: &str, default: u64) -> u64 {
     arguments.next().map_or(default, |v| v.parse().unwrap_or_else(|_| panic!("{name} {v}: not a number")))
 }
 
-/// Through a gateway's uplink, so that they lie in the topic as they would.
+/// Fills the topic through a real uplink, so that batches and properties are realistic.
 async fn fill(broker: &Broker, tenant: &str, events: u64, bytes: u64) {
     let mut edge = Edge::start(config(&broker.service_url(), tenant));
     edge.append(events, DEVICES, bytes as usize).await;
@@ -73,7 +76,7 @@ async fn fill(broker: &Broker, tenant: &str, events: u64, bytes: u64) {
     edge.disconnect().await;
 }
 
-/// Events or rows per second, from the first look that finds some to the last one.
+/// Returns stored events per second, measured from the first poll that finds any.
 fn stored_per_s(cloud: &mut Cloud, events: u64) -> f64 {
     let delivered = |cloud: &Cloud| cloud.get("/v1/audit")?["totals"]["delivered"].as_u64();
     let mut first = None;
@@ -89,7 +92,7 @@ fn stored_per_s(cloud: &mut Cloud, events: u64) -> f64 {
     }
 }
 
-/// With the defaults of the sink.
+/// Measures the file sink with its default settings.
 fn into_files(broker: &Broker, dir: &Path, round: u64, events: u64) -> f64 {
     let pulsar = format!("service = \"{}\"\nsubscription = \"round-{round}\"", broker.service_url());
     let sink = format!("\n[[sink]]\nkind = \"files\"\ndir = {:?}\n", dir.join("events"));
@@ -100,7 +103,7 @@ fn into_files(broker: &Broker, dir: &Path, round: u64, events: u64) -> f64 {
     rate
 }
 
-/// What the broker can send, and a client take that does nothing with it.
+/// Measures the baseline: a client that receives events and discards them.
 fn received(client: &str, broker: &Broker, events: u64) -> f64 {
     let out = Command::new(client)
         .args(["-service", &broker.service_url(), "-topic", "persistent://files/telemetry/telemetry", "-read"])
@@ -123,7 +126,7 @@ fn into_rows(broker: &Broker, dir: &Path, database: &Postgres, batch: u64, rows:
     rate
 }
 
-/// The same columns into a table like ours, with its rows at hand: it reads from no broker, and keeps no account.
+/// Measures the baseline: inserting ready-made rows into an identical table, without a broker or checkpoint.
 async fn inserted(database: &Postgres, batch: u64, rows: u64, bytes: u64) -> f64 {
     let (client, connection) = tokio_postgres::connect(&database.url(), tokio_postgres::NoTls).await.unwrap();
     let insert = async {

@@ -1,7 +1,8 @@
-//! How fast a backlog leaves, and how soon a single event: Tidegate's uplink against the official Go client's plain producer, the same events on
-//! the same broker in the same run, in turn. Prints ratios, of the processor's time as well.
+//! Compares the uplink's drain rate, latency and CPU time with a plain producer of the official Go client. Both send
+//! the same events to the same broker, in alternating runs.
 //!
-//! `deploy/bench.sh drain -- [--events 1000000] [--bytes 256] [--devices 10000] [--pairs 3]` builds the client and calls this.
+//! `deploy/bench.sh drain -- [--events 1000000] [--bytes 256] [--devices 10000] [--pairs 3]` builds the client and runs
+//! this benchmark.
 
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -31,7 +32,7 @@ const ROOM: &str = "[outbox]\nmax_bytes = \"8GiB\"\n";
 const RATE: u64 = 1000;
 const SECONDS: u64 = 10;
 
-/// What both drain.
+/// Size of the backlog that both senders drain.
 #[derive(Clone, Copy)]
 struct Backlog {
     events: u64,
@@ -39,10 +40,10 @@ struct Backlog {
     devices: u64,
 }
 
-/// How fast it left.
+/// Result of draining a backlog.
 struct Drained {
     events_per_s: f64,
-    /// The sender's, for each event.
+    /// The sender's CPU time per event.
     cpu_us: f64,
 }
 
@@ -114,7 +115,7 @@ fn drain(dir: &Path, broker: &Broker, backlog: Backlog) -> Drained {
     let events = backlog.events as f64;
     let drained = Drained {
         events_per_s: events / start.elapsed().as_secs_f64(),
-        // Its start counts as well.
+        // Includes the process's startup.
         cpu_us: Usage::of(edge.pid().expect("it runs")).cpu_s * 1e6 / events,
     };
     edge.terminate(Duration::from_secs(30));
@@ -149,7 +150,7 @@ fn fill(url: &str, backlog: Backlog) {
     });
 }
 
-/// What the official client says of itself.
+/// Runs the official client and returns the figures that it prints.
 fn ask_official(client: &str, broker: &Broker, arguments: &[&str]) -> serde_json::Value {
     let out = Command::new(client)
         .args(["-service", &broker.service_url(), "-topic", "persistent://tidegate/telemetry/official"])
@@ -174,7 +175,7 @@ fn official_latency(client: &str, broker: &Broker, delay: &str) -> f64 {
     said["latency_ms"].as_f64().expect("latency_ms")
 }
 
-/// Mean time from the moment at which a device has its answer to Pulsar's receipt, in ms.
+/// Returns the mean time from the outbox's acknowledgment to Pulsar's receipt, in ms.
 fn latency(broker: &Broker) -> f64 {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let edge = runtime.block_on(async { Edge::start(config(&broker.service_url(), "tidegate")) });
@@ -207,7 +208,7 @@ fn latency(broker: &Broker) -> f64 {
             while edge.confirmed() < RATE * SECONDS {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            // The last one is looked at once more.
+            // Let the poller see the last receipt.
             tokio::time::sleep(Duration::from_millis(10)).await;
             edge.disconnect().await;
         });
@@ -216,7 +217,7 @@ fn latency(broker: &Broker) -> f64 {
     })
 }
 
-/// Looks every 0.1 ms how many events Pulsar has confirmed: the mean time that this took, in ms.
+/// Polls the confirmed count every 0.1 ms and returns the mean time to a receipt, in ms.
 fn receipts(edge: &Edge, acknowledged: &Receiver<(u64, Instant)>, ended: &AtomicBool) -> f64 {
     let receipts = edge.uplink.acknowledged("telemetry");
     let (mut waiting, mut times) = (VecDeque::new(), Vec::new());
@@ -231,7 +232,7 @@ fn receipts(edge: &Edge, acknowledged: &Receiver<(u64, Instant)>, ended: &Atomic
         }
         std::thread::sleep(Duration::from_micros(100));
     }
-    // The first second is that of connecting.
+    // Skip the first second, which includes connecting.
     let times = &times[RATE as usize..];
     times.iter().sum::<f64>() / times.len() as f64
 }

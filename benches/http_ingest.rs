@@ -1,4 +1,4 @@
-//! How much of an HTTP server's rate is left when every answer waits for the disk.
+//! Measures how much HTTP throughput remains when every response waits for the disk.
 //!
 //! Runs three servers in turn, each in a process of its own, under the same load: 64 connections that each
 //! post a JSON body of about 330 bytes and wait for the answer. Prints rates, CPU per request and ratios.
@@ -9,7 +9,7 @@
 //!
 //! `cargo bench --bench http_ingest -- [seconds per run] [rounds] [connections]`
 
-#![allow(clippy::unwrap_used)] // a bench ends where it fails
+#![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 #![allow(clippy::disallowed_methods)] // the ceiling spawns as the simplest server does
 
 #[path = "compare/load.rs"]
@@ -81,7 +81,7 @@ fn main() {
     report(rates, cpu);
 }
 
-/// The fastest and slowest run of one server may differ by this much before its rates say nothing.
+/// Maximum ratio between a server's fastest and slowest run for a valid measurement.
 const SPREAD_MAX: f64 = 1.2;
 
 fn report(mut rates: [Vec<f64>; SERVERS.len()], mut cpu: [Vec<f64>; SERVERS.len()]) {
@@ -111,7 +111,7 @@ fn report(mut rates: [Vec<f64>; SERVERS.len()], mut cpu: [Vec<f64>; SERVERS.len(
 struct Server {
     child: Child,
     address: SocketAddr,
-    /// Ours to remove: the child is killed and removes nothing.
+    /// Owned by the parent, because the killed child cannot clean up.
     _dir: TempDir,
 }
 
@@ -143,7 +143,7 @@ impl Drop for Server {
     }
 }
 
-/// The same length as one of ours.
+/// Response body of the baseline servers, as long as Tidegate's.
 const ANSWER: &str = "{\"accepted\":1,\"lane\":\"telemetry\",\"first\":100000,\"last\":100000}\n";
 
 async fn serve_for_ever(name: &str, dir: PathBuf) {

@@ -1,11 +1,11 @@
-//! How many MQTT packets one core decodes and encodes, beside the mqtt-protocol-core crate's own types in the same run.
+//! Measures single-core MQTT decoding and encoding rates against the mqtt-protocol-core crate.
 //!
-//! Decoding: PUBLISH with QoS 1 and 256 bytes of payload, from a buffer filled as a connection fills it. Encoding: PUBACK, and the
-//! same PUBLISH. And what a payload costs when it is copied out of the read buffer or split off it.
+//! Decodes QoS 1 PUBLISH packets with 256 bytes of payload from a buffer filled as a connection fills it. Encodes
+//! PUBACK and the same PUBLISH. Also compares copying a payload out of the read buffer with splitting it off.
 //!
 //! `cargo bench --bench mqtt_packet -- [milliseconds per run] [rounds]`
 
-#![allow(clippy::unwrap_used)] // a bench ends where it fails
+#![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 
 use std::hint::black_box;
 use std::num::NonZeroU16;
@@ -18,7 +18,7 @@ use tidegate_mqtt::packet::{Ack, Decoder, Packet, Publish, QoS, Reason, Version,
 
 const TOPIC: &str = "devices/press-7/telemetry";
 const PAYLOAD: usize = 256;
-/// About as much as one read gives.
+/// Roughly the number of packets in one socket read.
 const PACKETS_PER_READ: usize = 200;
 
 fn main() {
@@ -75,7 +75,7 @@ fn median(rounds: usize, mut run: impl FnMut() -> f64) -> f64 {
     rates[rates.len() / 2]
 }
 
-/// Rate of `each` with which `step` does `count` of them.
+/// Returns operations per second, where each call of `step` performs `count` of them.
 fn measure(run: Duration, count: usize, mut step: impl FnMut()) -> f64 {
     let (begun, mut done) = (Instant::now(), 0);
     while begun.elapsed() < run {
@@ -119,8 +119,8 @@ fn decode_ours(version: Version, stream: &[u8], run: Duration) -> f64 {
     })
 }
 
-/// What the crate's own connection does: the fixed header, a copy of the body, `parse`. None of the rules that it leaves out, and
-/// not our type.
+/// Decodes as the crate's own connection does: fixed header, body copy, `parse`. Adds no checks and does not convert to
+/// our type.
 fn decode_crate(version: Version, stream: &[u8], run: Duration) -> f64 {
     with_crate(stream, run, |flags, body| match version {
         Version::V311 => drop(black_box(v3_1_1::Publish::parse(flags, body).unwrap())),
@@ -128,7 +128,7 @@ fn decode_crate(version: Version, stream: &[u8], run: Duration) -> f64 {
     })
 }
 
-/// The same as a base for ours: what it leaves out is checked, as far as these packets go, and the packet becomes ours.
+/// Decodes with the crate, adds the checks that it omits for these packets, and converts to our type.
 fn decode_shim(version: Version, stream: &[u8], run: Duration) -> f64 {
     let convert = |flags: u8, topic: &str, packet_id: Option<u16>, payload: ArcPayload| {
         assert!(flags & 0x06 != 0x06 && (flags & 0x08 == 0 || flags & 0x06 != 0));
@@ -177,7 +177,7 @@ fn encode_ours(packet: &Packet, run: Duration) -> f64 {
     })
 }
 
-/// A read of 64 KiB, and payloads taken off it one by one.
+/// Measures taking payloads one by one from a 64 KiB read.
 fn payloads(size: usize, run: Duration, take: impl Fn(&mut BytesMut) -> Bytes) -> f64 {
     let read = vec![7; 65_536];
     let mut buffer = BytesMut::new();

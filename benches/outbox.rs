@@ -1,7 +1,8 @@
-//! The outbox against the disk it stands on: `BENCH_DIR=… cargo bench --bench outbox -- [single] [many] [churn] [backlog] [sealed] [wear]`.
+//! Compares the outbox with its underlying disk:
+//! `BENCH_DIR=… cargo bench --bench outbox -- [single] [many] [churn] [backlog] [sealed] [wear]`.
 //!
-//! Every figure is a ratio of two things measured in turns in this run: the outbox, and a bare file with the
-//! same bytes, one `write` and one `fdatasync` per commit.
+//! Every figure is a ratio of alternating measurements: the outbox, and a bare file with the same bytes and one `write`
+//! and `fdatasync` per commit.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -160,7 +161,7 @@ async fn many_writers(dir: &Path) {
     outbox.close().await;
 }
 
-/// Five million events pass through a backlog of 200,000: what that takes on the disk at most, and what it writes there.
+/// Measures peak disk usage and bytes written while five million events pass through a backlog of 200,000.
 async fn churn(dir: &Path) {
     const EVENTS: u64 = 5_000_000;
     const BACKLOG: u64 = 200_000;
@@ -240,7 +241,7 @@ async fn backlog(dir: &Path) {
     outbox.close().await;
 }
 
-/// What a press says of itself, with as much chance in it as a real one has.
+/// Returns a machine reading with realistic entropy.
 fn reading(n: u64) -> Event {
     let mut dice = n.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut roll = |sides: u64| {
@@ -264,7 +265,7 @@ fn reading(n: u64) -> Event {
     Event { id: format!("{:016x}-{n:08x}", roll(u64::MAX)), time, data: data.into(), ..event(n) }
 }
 
-/// Compressed, encrypted, both: against the same events as they are, in turns.
+/// Compares compressed and encrypted storage with plain storage, in alternating runs.
 async fn sealed(dir: &Path) {
     const EVENTS: u64 = 400_000;
     let key_file = dir.join("outbox.key");
@@ -311,7 +312,7 @@ async fn sealed(dir: &Path) {
     }
 }
 
-/// What a hundred events a second, one by one, cost the disk with more or less waiting.
+/// Measures disk wear at 100 single events per second with different commit delays.
 async fn wear(dir: &Path) {
     const DEVICES: u64 = 20;
     for (wait_ms, compress) in [(0, false), (100, false), (1000, false), (1000, true)] {

@@ -1,15 +1,17 @@
-# What no document may do, whoever signed it: tidegate config check press.toml --policy config/policy.rego
+# Rules that every document must follow, whoever signed it: tidegate config check press.toml --policy config/policy.rego
 #
-# "input" is what the document sets, and nothing of any gateway: input.uplink.pulsar is there only if the document names
-# it. Sizes are numbers of bytes, durations numbers of seconds, addresses have their port, secrets are "(secret)".
-# A document passes when "deny" is empty. Change the hosts and the numbers to yours.
+# "input" contains only the keys that the document sets: input.uplink.pulsar is undefined unless the document sets it.
+# Sizes are in bytes, durations are in seconds, addresses include the port, and secrets appear as "(secret)".
+# A document passes when "deny" is empty. Adjust the hosts and limits to your deployment.
+# A renamed key is there under both names, whichever the document uses (identity.max_events_per_second and the older
+# identity.max_events), so a rule for either name applies.
 
 package tidegate
 
-# The hosts that gateways may deliver to: these, and everything below them.
+# The domains that gateways may deliver to, including subdomains.
 our_hosts := ["example.com"]
 
-# Telemetry must outlive a weekend without a link.
+# The outbox must hold a weekend of telemetry while the uplink is down.
 least_outbox_bytes := (100 * 1024) * 1024
 
 deny contains sprintf("uplink.pulsar: %s has no TLS; write pulsar+ssl://", [url]) if {

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the benches against real servers and prints their ratios; benches/README.md says what they mean.
-# usage: deploy/bench.sh [http_ingest|drain|cloud|footprint] [-- options of the bench]    (without a name: the first two)
+# Runs the benchmarks against real servers and prints their ratios. See benches/README.md for how to read them.
+# usage: deploy/bench.sh [http_ingest|drain|cloud|footprint] [-- benchmark options]    (default: the first two)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds a static binary for a gateway: deploy/build.sh TARGET [--edge] [--inference]. `deploy/build.sh --help` tells more.
+# Builds a static binary for a gateway: deploy/build.sh TARGET [--edge] [--inference]. See `deploy/build.sh --help`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
@@ -8,19 +8,19 @@ usage() {
   cat <<'HELP'
 usage: deploy/build.sh aarch64|x86_64|armv7 [--edge] [--inference] [--with cross|packages|here] [--dir DIR]
 
-Builds Tidegate as one static, stripped program and puts it into DIR/tidegate-TARGET (dist/tidegate-TARGET). It is checked to
-be static and to be of that architecture, and its size is printed.
+Builds Tidegate as a static, stripped binary at DIR/tidegate-TARGET (default DIR: dist). Checks that the binary is static and has
+the right architecture, and prints its size.
 
-  --edge         for gateways alone, without "tidegate cloud": smaller
-  --inference    with models that score events (docs/inference.md): larger
-  --with cross   in a container with musl, by `cross` (github.com/cross-rs/cross) and cross.toml; all three targets
-  --with here    with this machine's Rust and its glibc; x86_64 only, the default there
+  --edge         gateway only, without "tidegate cloud" (smaller)
+  --inference    include event scoring with models (larger; see docs/inference.md)
+  --with cross   build in a container with musl, using `cross` (github.com/cross-rs/cross) and cross.toml; all three targets
+  --with here    build with this machine's Rust and glibc; x86_64 only, and the default for it
   --with packages
-                 with Debian's own Rust, nothing else: the packages rustc-web, cargo-web, libstd-rust-web-dev of the target and
-                 its C compiler are installed when this runs as root; all three targets, the default for aarch64 and armv7
+                 build with Debian's Rust packages; as root, installs rustc-web, cargo-web, and the target's libstd-rust-web-dev
+                 and C compiler; all three targets, and the default for aarch64 and armv7
 
-A build takes seven minutes on two cores and 3 GiB of memory. With glibc host names are resolved by /etc/hosts and DNS as
-/etc/nsswitch.conf says; other services of that file (mDNS, LDAP) are not there in a static program.
+A build takes seven minutes on two cores and needs 3 GiB of memory. With glibc, host names are resolved through /etc/hosts and DNS
+as configured in /etc/nsswitch.conf. Other name services (mDNS, LDAP) are not available in a static binary.
 HELP
 }
 
@@ -45,33 +45,33 @@ case $target in
   aarch64) with=${with:-packages} machine=AArch64 triple=aarch64-unknown-linux-gnu ;;
   armv7) with=${with:-packages} machine=ARM triple=armv7-unknown-linux-gnueabihf ;;
 esac
-# Not position independent: the program is a megabyte of relocations smaller, and has nothing to relocate at each start.
+# Not position independent: this saves a megabyte of relocations and the work of applying them at each start.
 flags='-C target-feature=+crt-static -C relocation-model=static'
-# Our own code small as well; the dependencies on the way of an event stay fast (Cargo.toml).
+# Optimize our own code for size too. Dependencies on the event path stay optimized for speed (Cargo.toml).
 export CARGO_PROFILE_RELEASE_OPT_LEVEL=s
-# Bounds what "#[inline]" puts into code that is to be small; what is to be fast does not notice.
+# Limits "#[inline]" in code optimized for size, without affecting code optimized for speed.
 small='-C llvm-args=-inlinehint-threshold=100'
-# zstd without its formats from before 2016, which a dependency switches on and no sender of ours uses.
+# Disables zstd's pre-2016 formats, which a dependency enables and none of our senders use.
 export CFLAGS="${CFLAGS:-} -DZSTD_LEGACY_SUPPORT=0"
 build=(build --locked --release --bin tidegate "${features[@]}")
 
 case $with in
   cross)
-    command -v cross >/dev/null || fail 'cross is missing. Install it ("cargo install cross"; it needs Docker or Podman), or take --with packages' 64
+    command -v cross >/dev/null || fail 'cross is missing. Install it ("cargo install cross"; it needs Docker or Podman), or use --with packages' 64
     case $target in armv7) triple=armv7-unknown-linux-musleabihf ;; *) triple=$target-unknown-linux-musl ;; esac
     variable=${triple//-/_}
     env CROSS_CONFIG=cross.toml "CARGO_TARGET_${variable^^}_RUSTFLAGS=$small" cross "${build[@]}" --target $triple
     ;;
   here)
-    [ $target = "$(uname -m)" ] || fail "this machine is $(uname -m): take --with packages or --with cross" 64
-    need_rust || fail 'on Debian --with packages does without that' 64
+    [ $target = "$(uname -m)" ] || fail "this machine is $(uname -m); use --with packages or --with cross" 64
+    need_rust || fail 'on Debian, use --with packages instead' 64
     need protoc=protobuf-compiler cc=build-essential readelf=binutils
     CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS="$flags $small" cargo "${build[@]}" --target $triple
     ;;
   packages)
     need protoc=protobuf-compiler cc=build-essential readelf=binutils
     [ -x /usr/bin/rustc ] && [ -x /usr/bin/cargo ] || need_package rustc-web cargo-web
-    # Not done here: it removes Debian's ordinary rustc and cargo, which somebody may need.
+    # Not installed automatically: this removes Debian's regular rustc and cargo, which may be in use.
     need_new_rust /usr/bin/cargo 'apt-get install rustc-web cargo-web (as root; it removes rustc and cargo)'
     variable=${triple//-/_}
     variable=CARGO_TARGET_${variable^^}
@@ -87,21 +87,21 @@ case $with in
       need_package libc6-dev-$architecture-cross
       if [ ! -e /usr/lib/rustlib/$triple/lib ]; then
         if [ "$(id -u)" = 0 ]; then dpkg --add-architecture $architecture
-        else echo "build.sh: before you install what is missing, as root: dpkg --add-architecture $architecture && apt-get update" >&2
+        else echo "build.sh: before installing the missing packages, run as root: dpkg --add-architecture $architecture && apt-get update" >&2
         fi
         need_package libstd-rust-web-dev:$architecture
       fi
       export "${variable}_LINKER=$compiler-gcc"
     fi
-    # By their paths: another Rust may come first. Its rustc has a version of its own, so the directory is its own as well.
+    # Use absolute paths, because another Rust may be first in PATH. A different rustc version needs its own target directory.
     export RUSTC=/usr/bin/rustc CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/packages
     env "${variable}_RUSTFLAGS=$flags $small" /usr/bin/cargo "${build[@]}" --target $triple
     ;;
-  *) fail "--with $with: cross, packages or here" 64 ;;
+  *) fail "--with must be cross, packages or here, not $with" 64 ;;
 esac
 
 built=${CARGO_TARGET_DIR:-target}/$triple/release/tidegate
-readelf -h "$built" | grep -q "Machine: *$machine" || fail "$built is for another machine than $target"
+readelf -h "$built" | grep -q "Machine: *$machine" || fail "$built was not built for $target"
 if readelf -d "$built" | grep -q NEEDED || readelf -l "$built" | grep -q INTERP; then fail "$built is not static"; fi
 mkdir -p "$dir"
 cp "$built" "$dir/tidegate-$target"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What the dependencies must be: one TLS stack (rustls with ring), permissive licences, no known advisories where
-# the advisory database is at hand. Works offline once the crates are fetched.
+# Checks the dependencies: one TLS stack (rustls with ring), permissive licenses, and no known advisories if the
+# advisory database is available. Works offline once the crates are fetched.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
@@ -8,7 +8,7 @@ need python3=python3
 
 for crate in aws-lc-rs aws-lc-sys openssl-sys native-tls openssl boring; do
   if cargo tree --locked -e all -i "$crate" --target all >/dev/null 2>&1; then
-    echo "a second TLS stack came in: $crate" >&2
+    echo "found a second TLS stack: $crate" >&2
     cargo tree --locked -e all -i "$crate" --target all >&2
     exit 1
   fi
@@ -27,7 +27,7 @@ def fits(text):
         text = text[:m.start()] + ("MIT" if fits(m[1]) else "refused") + text[m.end():]
     return any(all(t.strip() in allowed for t in part.split(" AND ")) for part in text.split(" OR "))
 bad = [p["name"] + ": " + str(p["license"]) for p in packages if not fits(p["license"] or "none")]
-print("\n".join("licence not allowed: " + b for b in bad), file=sys.stderr) if bad else print("licences of", len(packages), "packages: ok")
+print("\n".join("license not allowed: " + b for b in bad), file=sys.stderr) if bad else print("licenses of", len(packages), "packages: ok")
 sys.exit(1 if bad else 0)'
 
 if command -v cargo-deny >/dev/null 2>&1 && [ -d "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs" ]; then

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Installs, upgrades, spoils, removes and purges with deploy/install.sh below a temporary directory. The program is the real one;
-# the service manager is a stand-in for systemctl that starts, restarts and stops it as the unit says. Then what checks the
-# units and scripts without running them, where it is on this machine.
+# Tests deploy/install.sh in a temporary directory: install, good and bad upgrades, uninstall and purge. Uses the real binary and a
+# systemctl stub that starts, restarts and stops it according to the unit. Then runs the available static checks on the units
+# and scripts.
 # usage: deploy/check-install.sh [TIDEGATE]    (target/debug/tidegate)
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 need curl=curl shellcheck=shellcheck python3=python3
 [ -z "${CI:-}" ] || need systemd-analyze=systemd
 tidegate=$(realpath "${1:-target/debug/tidegate}")
-[ -x "$tidegate" ] || { echo "no program at $tidegate; build it, or name one" >&2; exit 64; }
+[ -x "$tidegate" ] || { echo "no binary at $tidegate; build it or pass its path" >&2; exit 64; }
 
 work=$(mktemp -d)
 root=$work/root
@@ -24,7 +24,7 @@ cleanup() {
 }
 trap cleanup EXIT
 
-# --- a service manager that knows one thing: run what the unit says, again after it ended
+# --- a systemctl stub that runs the unit's command and restarts it when it exits
 
 cat >"$work/bin/systemctl" <<'STUB'
 #!/usr/bin/env bash
@@ -37,10 +37,10 @@ start() {
   local command prevent
   read -ra command <<<"$(setting ExecStart)"
   command=("${command[@]/#\//$ROOT/}")
-  # On the machine itself: as its user, without privileges.
+  # Without ROOT, run as the service user with no privileges.
   [ -n "$ROOT" ] || command=(setpriv --reuid "$(setting User)" --regid "$(setting Group)" --clear-groups --bounding-set=-all --no-new-privs "${command[@]}")
   prevent=$(setting RestartPreventExitStatus)
-  ( # As systemd reads it, for the plain lines of these tests.
+  ( # Parses the file like systemd does, for the simple lines in these tests.
     while IFS= read -r line; do export "${line//\"/}"; done <"$ROOT$(setting EnvironmentFile | sed s/^-//)"
     cd "$ROOT$(setting WorkingDirectory)" || exit
     while :; do
@@ -76,43 +76,43 @@ case $order in
     else echo activating; exit 3
     fi ;;
   show) name=$4; cat "$m/$name.child" 2>/dev/null || echo 0 ;;
-  *) echo "not in this stand-in: $order" >&2; exit 64 ;;
+  *) echo "not supported by this stub: $order" >&2; exit 64 ;;
 esac
 STUB
 chmod +x "$work/bin/systemctl"
 export INSTALL_PAUSE=0.2 ROOT=$root MANAGER=$work/manager PATH="$work/bin:$PATH"
 
-# --- words of the tests
+# --- test helpers
 
 free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
 ok() { checks=$((checks + 1)); echo "ok: $*"; }
 no() { echo "FAILED: $*" >&2; exit 1; }
 installer() { deploy/install.sh --root "$root" --service systemd "$@" >"$work/out" 2>&1; }
-# expect CODE WORDS: the last call of the installer ended so, and said so.
+# exits CODE ARGUMENT…: runs the installer and checks its exit code.
 exits() {
   local code=$1 result=0
   shift
   installer "$@" || result=$?
-  [ "$result" = "$code" ] || no "install.sh $* ended with $result instead of $code"
+  [ "$result" = "$code" ] || no "install.sh $* exited with $result instead of $code"
 }
-says() { grep -q -e "$1" "$work/out" || no "the installer does not say: $1"; }
-same() { cmp -s "$1" "$2" || no "$1 is not $2"; }
+says() { grep -q -e "$1" "$work/out" || no "the installer did not print: $1"; }
+same() { cmp -s "$1" "$2" || no "$1 differs from $2"; }
 edge=http://127.0.0.1:$(free_port)
 cloud=http://127.0.0.1:$(free_port)
-# The sequence number of the last event must be the number of all that were ever posted.
+# Posts an event and checks that its sequence number equals the total number of events posted.
 posted=0
 post() {
   posted=$((posted + 1))
-  curl -fsS -m 5 -H 'content-type: application/json' -d '{"n":1}' "$edge/v1/devices/d/events" | grep -q "\"last\":$posted}" || no "event $posted is not the edge's $posted. event"
+  curl -fsS -m 5 -H 'content-type: application/json' -d '{"n":1}' "$edge/v1/devices/d/events" | grep -q "\"last\":$posted}" || no "event $posted did not get sequence number $posted"
 }
 
-# Programs: two good ones that differ, and some bad ones.
+# Test binaries: two different working ones, and several broken ones.
 program=$root/usr/local/bin/tidegate
 strip -o "$work/v1" "$tidegate" 2>/dev/null || cp "$tidegate" "$work/v1" # a debug program is mostly symbols
 { cat "$work/v1"; echo; } >"$work/v2"
 chmod +x "$work/v2"
 # shellcheck disable=SC2016 # "$@" is for the script that is written
-bad() { # NAME LINE: as the real one, but that line is what "edge" does
+bad() { # NAME LINE: creates a wrapper of the real binary whose "edge" command runs LINE instead
   printf '#!/bin/sh\ncase $1 in edge) %s ;; *) exec %s "$@" ;; esac\n' "$2" "$work/v1" >"$work/$1"
 }
 bad hangs 'exec sleep 1000'
@@ -122,10 +122,10 @@ bad ends-later "timeout 1.2 $work/v1 \"\$@\"; exit 70"
 printf '#!/bin/sh\ncase $1 in check) echo "edge.toml:1:1: no"; exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/picky"
 { head -c 18 "$work/v1"; printf '\363\0'; tail -c +21 "$work/v1"; } >"$work/other-machine" # an ELF file for RISC-V
 
-# --- calls that change nothing
+# --- invalid invocations
 
-exits 64 --binary "$work/v1" && says 'say --role'
-exits 64 --role edge && says 'say which program'
+exits 64 --binary "$work/v1" && says 'missing or invalid --role'
+exits 64 --role edge && says 'missing --binary'
 exits 64 --role edge --binary "$work/nothing" --start && says 'no such file'
 exits 64 --role edge --binary "$work/v1" --wait soon && says 'number of seconds'
 for prefix in '/opt/my apps' '/opt/100%' '/opt/a|b' '/opt/"a"'; do
@@ -133,22 +133,22 @@ for prefix in '/opt/my apps' '/opt/100%' '/opt/a|b' '/opt/"a"'; do
 done
 mkdir "$work/without-service"
 exits 0 --root "$work/without-service" --service none --role edge --binary "$work/v1" --prefix '/opt/my apps' &&
-  says "no service was made; to start it, as the user tidegate: '/opt/my apps/bin/tidegate' edge "
-exits 64 --role edge --binary "$work/v1" --purge && says 'goes with --uninstall'
+  says "no service was created; start Tidegate as the user tidegate: '/opt/my apps/bin/tidegate' edge "
+exits 64 --role edge --binary "$work/v1" --purge && says 'requires --uninstall'
 exits 64 --role edge --binary "$work/other-machine" --start && says 'does not run on this machine'
-[ -z "$(ls -A "$root")" ] || no "a refused call left something behind"
-deploy/install.sh --help | grep -q 'usage: install.sh --role edge|cloud --binary FILE' || no "--help teaches nothing"
-ok "wrong calls and a program for another machine change nothing"
+[ -z "$(ls -A "$root")" ] || no "a rejected invocation left files behind"
+deploy/install.sh --help | grep -q 'usage: install.sh --role edge|cloud --binary FILE' || no "--help does not print the usage"
+ok "invalid arguments and a binary for another architecture change nothing"
 
 # --- staging: files for a package, nothing is started
 
 exits 0 --role edge --binary "$work/v1" && says 'nothing was started'
-[ ! -e "$MANAGER/orders" ] || ! grep -Ev "^(is-active|show)" "$MANAGER/orders" || no "staging gave orders to the service manager"
+[ ! -e "$MANAGER/orders" ] || ! grep -Ev "^(is-active|show)" "$MANAGER/orders" || no "staging called the service manager"
 same "$program" "$work/v1"
 [ "$(stat -c %a "$root/etc/tidegate" "$root/etc/tidegate/edge.toml" "$root/var/lib/tidegate" "$program" | xargs)" = "750 640 750 755" ] || no "permissions"
 grep -qx 'data_dir = "/var/lib/tidegate"' "$root/etc/tidegate/edge.toml" || no "data_dir"
 grep -qx 'ExecStart=/usr/local/bin/tidegate edge --config /etc/tidegate/edge.toml' "$root/etc/systemd/system/tidegate-edge.service" || no "unit"
-"$tidegate" check --edge "$root/etc/tidegate/edge.toml" >/dev/null || no "the configuration made from the example"
+"$tidegate" check --edge "$root/etc/tidegate/edge.toml" >/dev/null || no "the configuration created from the example is invalid"
 ok "a staged installation has its files, permissions and configuration, and starts nothing"
 exits 0 --role edge --uninstall --purge
 [ -z "$(find "$root" -type f)" ] || no "files are left after --purge"
@@ -166,63 +166,63 @@ TIDEGATE_HTTP_LISTEN=${cloud#http://}
 TIDEGATE_PULSAR_SERVICE=pulsar://127.0.0.1:1
 TIDEGATE_MODELS_DIR=$root/var/lib/tidegate-cloud/models
 ENV
-# A sink's directory has no variable: this one is its operator's own file.
+# No variable sets a sink's directory, so write a custom configuration file.
 sed "s|^#dir = \"./tidegate-events\"|dir = \"$root/var/lib/tidegate-cloud/events\"|" config/cloud.toml >"$root/etc/tidegate/cloud.toml"
-exits 0 --role edge --binary "$work/v1" --start && says "runs: $edge/readyz answers"
+exits 0 --role edge --binary "$work/v1" --start && says "is running: $edge/readyz responds"
 [ -e "$MANAGER/tidegate-edge.enabled" ] || no "not enabled"
 post
-ok "a first installation runs and takes events"
+ok "a first installation runs and accepts events"
 
 orders=$(grep -Ecv "^(is-active|show)" "$MANAGER/orders")
 echo '# mine' >>"$root/etc/tidegate/edge.toml"
 exits 0 --role edge --binary "$work/v1" --start && says 'nothing to do'
-[ "$orders" = "$(grep -Ecv "^(is-active|show)" "$MANAGER/orders")" ] || no "the second run gave orders"
+[ "$orders" = "$(grep -Ecv "^(is-active|show)" "$MANAGER/orders")" ] || no "the second run called the service manager"
 grep -q '# mine' "$root/etc/tidegate/edge.toml" || no "the configuration was replaced"
-ok "the same again changes nothing"
+ok "a second run changes nothing"
 
 # --- upgrades
 
-exits 0 --role edge --binary "$work/v2" --start && says 'readyz answers'
+exits 0 --role edge --binary "$work/v2" --start && says 'readyz responds'
 same "$program" "$work/v2" && same "$program.previous" "$work/v1"
 post
-ok "a good upgrade runs, with the old program beside it"
+ok "a good upgrade runs and keeps the previous binary"
 
-# Sound programs that cannot become ready: the disk is not there yet.
+# Working binaries that cannot become ready, because the disk is not available yet.
 unit=$root/etc/systemd/system/tidegate-edge.service outbox=$root/var/lib/tidegate/outbox
 mv "$outbox" "$outbox.away" && touch "$outbox"
 systemctl restart tidegate-edge
-exits 70 --role edge --binary "$work/v2" --start --wait 2 && says 'did not answer /readyz'
+exits 70 --role edge --binary "$work/v2" --start --wait 2 && says 'did not respond to /readyz'
 same "$program" "$work/v2" && same "$program.previous" "$work/v1"
-ok "the same again while the service cannot become ready: the program stays, and the one before it"
+ok "reinstalling while the service cannot become ready keeps the current and the previous binary"
 
 sed "s|^TIDEGATE_NODE_DATA_DIR=.*|TIDEGATE_NODE_DATA_DIR=$work/other-disk|" "$root/etc/tidegate/edge.env" >"$root/etc/tidegate/mine.env"
 sed -i 's|/edge\.env|/mine.env|' "$unit"
 systemctl daemon-reload && systemctl restart tidegate-edge
-exits 75 --role edge --binary "$work/v2" --start --wait 2 && says 'the one before is back and answers'
-grep -q /mine.env "$unit" || no "the unit is not the one before"
+exits 75 --role edge --binary "$work/v2" --start --wait 2 && says 'the previous one was restored and is running'
+grep -q /mine.env "$unit" || no "the previous unit was not restored"
 same "$program" "$work/v2" && same "$program.previous" "$work/v1"
 sed -i 's|/mine\.env|/edge.env|' "$unit"
 systemctl daemon-reload && systemctl restart tidegate-edge
-ok "a unit that does not become ready where an edited one did: that one is back, and the program stays"
+ok "a new unit that fails is replaced by the previous, edited one, and the binary is kept"
 
 bad hangs-as-the-disk-comes "rm $outbox; mv $outbox.away $outbox; exec sleep 1000"
-exits 75 --role edge --binary "$work/hangs-as-the-disk-comes" --start --wait 2 && says 'the one before is back and answers'
+exits 75 --role edge --binary "$work/hangs-as-the-disk-comes" --start --wait 2 && says 'the previous one was restored and is running'
 same "$program" "$work/v2"
 post
-ok "a bad upgrade of a service that could not become ready: the program that was installed is back, not the one before it"
+ok "a bad upgrade of a service that was not ready restores the installed binary, not an older one"
 
 for how in hangs ends-later; do
-  # Three good answers in 2 s must not come from a program that runs for 1.2 s.
+  # A binary that exits after 1.2 s must not pass the three checks within 2 s.
   [ $how != ends-later ] || export INSTALL_PAUSE=1
-  exits 75 --role edge --binary "$work/$how" --start --wait 2 && says 'the one before is back and answers'
+  exits 75 --role edge --binary "$work/$how" --start --wait 2 && says 'the previous one was restored and is running'
   same "$program" "$work/v2"
   [ ! -e "$program.previous" ] || no "tidegate.previous is left"
   post
   export INSTALL_PAUSE=0.2
-  ok "an upgrade that $how: the old program is back and takes events"
+  ok "an upgrade that fails ($how) restores the old binary, which accepts events"
 done
 
-# cut_off SIGNAL: an upgrade to a program that hangs gets the signal while it waits for it.
+# cut_off SIGNAL: sends SIGNAL to the installer while it waits for a binary that hangs.
 cut_off() {
   local old new='' pid
   old=$(cat "$MANAGER/tidegate-edge.child")
@@ -236,108 +236,108 @@ cut_off() {
   wait $pid 2>/dev/null || true
 }
 cut_off HUP
-says 'the one before is back and answers'
+says 'the previous one was restored and is running'
 same "$program" "$work/v2"
 post
-ok "a connection that is lost during an upgrade: the old program is back and takes events"
+ok "an upgrade still rolls back after the terminal connection is lost"
 
 cut_off KILL
-exits 75 --role edge --binary "$work/hangs" --start --wait 2 && says 'the one before is back and answers'
+exits 75 --role edge --binary "$work/hangs" --start --wait 2 && says 'the previous one was restored and is running'
 same "$program" "$work/v2"
 post
 cut_off KILL
 exits 75 --role edge --binary "$work/hangs-too" --start --wait 2
 same "$program" "$work/v2"
 post
-ok "an upgrade that was cut off goes back when it is run again, with the same program or another bad one"
+ok "an interrupted upgrade rolls back when run again, with the same or another bad binary"
 
-# As an upgrade leaves it that is cut off before the restart.
+# Simulate an upgrade that was interrupted before the restart.
 ln -f "$program" "$program.previous"
 cp "$work/v1" "$program.new" && mv "$program.new" "$program"
-exits 0 --role edge --binary "$work/v1" --start && says 'readyz answers'
+exits 0 --role edge --binary "$work/v1" --start && says 'readyz responds'
 same "/proc/$(cat "$MANAGER/tidegate-edge.child")/exe" "$work/v1"
 exits 0 --role edge --binary "$work/v1" --start && says 'nothing to do'
 exits 0 --role edge --binary "$work/v2" --start
-ok "a program that was put in place and never started is started by the same call again"
+ok "running the installer again starts a binary that was installed but never started"
 
 running=$(cat "$MANAGER/tidegate-edge.child")
 exits 64 --role edge --binary "$work/picky" --start && says 'does not accept'
 exits 64 --role edge --binary "$work/other-machine" --start && says 'does not run on this machine'
-[ "$running" = "$(cat "$MANAGER/tidegate-edge.child")" ] || no "a refused upgrade touched the service"
+[ "$running" = "$(cat "$MANAGER/tidegate-edge.child")" ] || no "a rejected upgrade touched the service"
 post
-ok "a program that does not accept the configuration, or is for another machine, is refused while the old one goes on"
+ok "a binary that rejects the configuration or is for another architecture is not installed, and the old one keeps running"
 
 exits 0 --role edge --binary "$work/v1" --start
 exits 0 --role edge --rollback --start
 same "$program" "$work/v2" && same "$program.previous" "$work/v1"
 post
-ok "--rollback puts the program before in place"
+ok "--rollback restores the previous binary"
 
 systemctl stop tidegate-edge
-exits 0 --role edge --binary "$work/v1" --start && says 'was stopped and stays so'
+exits 0 --role edge --binary "$work/v1" --start && says 'was stopped and was not started'
 [ "$(systemctl is-active tidegate-edge)" = inactive ] || no "a stopped service was started"
 systemctl start tidegate-edge
-ok "what was stopped stays stopped"
+ok "a stopped service stays stopped"
 
-# --- the cloud's side beside it, without a Pulsar to be ready with
+# --- the cloud role on the same machine, without Pulsar
 
-exits 0 --role cloud --binary "$work/v1" --start && says "runs: $cloud/healthz answers"
-exits 0 --role cloud --binary "$work/v2" --start && says "runs: $cloud/healthz answers" && says 'tidegate-edge uses the same program'
-exits 0 --role edge --binary "$work/v2" --start && says 'readyz answers'
+exits 0 --role cloud --binary "$work/v1" --start && says "is running: $cloud/healthz responds"
+exits 0 --role cloud --binary "$work/v2" --start && says "is running: $cloud/healthz responds" && says 'tidegate-edge uses the same binary'
+exits 0 --role edge --binary "$work/v2" --start && says 'readyz responds'
 same "/proc/$(cat "$MANAGER/tidegate-edge.child")/exe" "$work/v2"
-exits 0 --role cloud --binary "$work/hangs" --start # only as an edge
-exits 75 --role edge --binary "$work/hangs" --start --wait 2 && says 'the one before is back and answers'
+exits 0 --role cloud --binary "$work/hangs" --start # hangs only in the edge role
+exits 75 --role edge --binary "$work/hangs" --start --wait 2 && says 'the previous one was restored and is running'
 exits 0 --role cloud --uninstall --purge --start
 same "$program" "$work/v2"
 [ ! -e "$root/var/lib/tidegate-cloud" ] || no "--purge left the cloud's data"
-[ -e "$root/etc/tidegate/edge.toml" ] || no "--purge of the cloud's side took the edge's configuration"
-curl -fsS -m 5 "$edge/readyz" >/dev/null || no "the edge does not run any more"
-ok "the cloud's side comes, is upgraded without its Pulsar, and goes without the edge noticing"
+[ -e "$root/etc/tidegate/edge.toml" ] || no "--purge of the cloud role deleted the edge's configuration"
+curl -fsS -m 5 "$edge/readyz" >/dev/null || no "the edge is no longer running"
+ok "the cloud role is installed, upgraded without Pulsar and removed without affecting the edge"
 
 exits 0 --role cloud --binary "$work/v2" --service none
 exits 0 --role cloud --uninstall --purge --service none
 same "$program" "$work/v2"
-[ -e "$root/etc/tidegate/edge.toml" ] || no "--purge of a role without a service took the other one's configuration"
-ok "a role without a service goes without taking the other one's program and keys"
+[ -e "$root/etc/tidegate/edge.toml" ] || no "--purge of a role without a service deleted the other role's configuration"
+ok "removing a role without a service keeps the other role's binary and keys"
 
-# --- the end
+# --- uninstall
 
 post
-exits 0 --role edge --uninstall --start && says 'stay (--purge removes them'
+exits 0 --role edge --uninstall --start && says '/etc/tidegate (--purge deletes them'
 for file in "$program" "$root/etc/systemd/system/tidegate-edge.service" "$MANAGER/tidegate-edge.enabled"; do
   [ ! -e "$file" ] || no "$file is left"
 done
-! curl -fsS -m 1 "$edge/healthz" >/dev/null 2>&1 || no "it still runs"
+! curl -fsS -m 1 "$edge/healthz" >/dev/null 2>&1 || no "the edge is still running"
 exits 0 --role edge --binary "$work/v2" --start
 post
 grep -q '# mine' "$root/etc/tidegate/edge.toml" || no "the configuration is gone"
-ok "uninstalling keeps events and configuration: the next installation goes on with event $posted"
+ok "uninstalling keeps events and configuration: the next installation continues with event $posted"
 exits 0 --role cloud --binary "$work/v2" --service none
 exits 0 --role edge --uninstall --purge --start
 same "$program" "$work/v2"
-[ -e "$root/etc/tidegate/cloud.toml" ] || no "--purge took the configuration of a role without a service"
+[ -e "$root/etc/tidegate/cloud.toml" ] || no "--purge deleted the configuration of a role without a service"
 exits 0 --role cloud --uninstall --purge --service none
 [ -z "$(find "$root" -type f)" ] || no "files are left: $(find "$root" -type f)"
 ok "--purge leaves nothing"
 
-# --- what keeps an OpenRC service from being started, and its log from growing
+# --- OpenRC: start conditions and log rotation
 
 mkdir -p "$root/etc/tidegate" "$root/etc/periodic/daily" "$root/var/log/tidegate" "$work/no-logrotate"
 sed "s|/usr/bin/tidegate|$work/v1|; s|/etc/tidegate|$root/etc/tidegate|g" deploy/openrc/tidegate-edge >"$work/openrc"
-# openrc-run has checkpath.
+# checkpath is provided by openrc-run, so stub it.
 # shellcheck disable=SC2016
 starts() { sh -c 'checkpath() { :; }; . "$1"; start_pre' sh "$work/openrc" >"$work/out" 2>&1; }
-starts || no "a configuration that is not there yet keeps an OpenRC gateway down"
+starts || no "a missing configuration prevents OpenRC from starting the gateway"
 printf '[identity]\nmode = "required"\ndevices_file = "%s/devices.toml"\n' "$work" >"$root/etc/tidegate/edge.toml"
-starts || no "a devices file that is gone keeps an OpenRC gateway down"
+starts || no "a missing devices file prevents OpenRC from starting the gateway"
 echo '[uplnk]' >"$root/etc/tidegate/edge.toml"
-! starts || no "a wrong configuration is started with OpenRC, again and again"
-ok "OpenRC starts a gateway unless its configuration is wrong"
+! starts || no "OpenRC starts the gateway with an invalid configuration"
+ok "OpenRC starts a gateway unless its configuration is invalid"
 
 rm "$root/etc/tidegate/edge.toml"
 exits 0 --role edge --binary "$work/v1" --service openrc
 for tool in sh find gzip; do ln -s "$(command -v $tool)" "$work/no-logrotate/"; done
-# Stand for an ordinary user, as this may run as root and without a user tidegate.
+# Simulate an ordinary user, because this script may run as root and the user tidegate may not exist.
 printf '#!/bin/sh\necho 1000\n' >"$work/no-logrotate/id"
 printf '#!/bin/sh\necho "$*" >"%s/su"\n' "$work" >"$work/no-logrotate/su"
 chmod +x "$work/no-logrotate/id" "$work/no-logrotate/su"
@@ -348,18 +348,18 @@ PATH=$work/no-logrotate "$root/etc/periodic/daily/tidegate"
 [ -s "$log" ] || no "a short log was emptied"
 head -c 5M /dev/zero >"$log"
 PATH=$work/no-logrotate "$root/etc/periodic/daily/tidegate"
-[ ! -s "$log" ] || no "a long log goes on growing without logrotate"
+[ ! -s "$log" ] || no "a long log keeps growing without logrotate"
 [ "$(gzip -dc "$log.1.gz" | wc -c)" = $((5 << 20)) ] || no "the log's last lines are gone"
 printf '#!/bin/sh\necho 0\n' >"$work/no-logrotate/id"
 PATH=$work/no-logrotate "$root/etc/periodic/daily/tidegate"
 [ "$(cat "$work/su")" = "-s /bin/sh tidegate $root/etc/periodic/daily/tidegate" ] || no "root writes into the service's directory"
 exits 0 --role edge --uninstall --purge --service openrc
 [ -z "$(find "$root" -type f)" ] || no "files are left: $(find "$root" -type f)"
-ok "OpenRC's log is bounded also without logrotate"
+ok "OpenRC's log is bounded even without logrotate"
 
-# --- as root on the machine itself, whose directories are covered by ones that vanish with a mount namespace
+# --- a real installation as root, on overlays in a private mount namespace
 
-# Not every container lets root do that.
+# Checks whether overlays can be mounted; some containers do not allow it.
 covers() {
   mkdir -p "$work/probe"
   # shellcheck disable=SC2016
@@ -374,7 +374,7 @@ for dir in /etc /usr/local /var/lib /var/log; do
   mkdir -p "$1$dir/upper" "$1$dir/work"
   mount -t overlay overlay -o "lowerdir=$dir,upperdir=$1$dir/upper,workdir=$1$dir/work" "$dir"
 done
-# As on a small gateway: in memory, with less room than a program takes, and nothing runs from there.
+# Like /tmp on a small gateway: in memory, too small for the binary, and noexec.
 mkdir "$1/tmp"
 mount -t tmpfs -o noexec,size=1M tmpfs "$1/tmp"
 export TMPDIR=$1/tmp
@@ -400,29 +400,29 @@ installer --uninstall --purge
 ! id tidegate 2>/dev/null
 MACHINE
   rm -rf "$MANAGER" && mkdir "$MANAGER" "$work/cover"
-  ROOT='' unshare -m --propagation private bash -e "$work/machine" "$work/cover" "${edge#http://}" "$work/v1" "$work/hangs" "$work/v2" >"$work/out" 2>&1 || no "on the machine itself"
-  ok "as root: the user, owners and rights; the program runs as that user; a bad upgrade goes back; --purge leaves nothing; /tmp is not needed for programs"
+  ROOT='' unshare -m --propagation private bash -e "$work/machine" "$work/cover" "${edge#http://}" "$work/v1" "$work/hangs" "$work/v2" >"$work/out" 2>&1 || no "installation as root"
+  ok "as root: user, owners and modes are correct; the service runs as that user; a bad upgrade rolls back; --purge leaves nothing; no binary runs from /tmp"
 else
-  echo "not checked: an installation on the machine itself (needs root, mount namespaces, and no user tidegate)"
+  echo "not checked: an installation as root (needs root, mount namespaces, and no user tidegate)"
 fi
 
-# --- what the other scripts need
+# --- deploy/need.sh
 
 if command -v dpkg-query >/dev/null 2>&1; then
   (
-    id() { echo 1000; } # somebody who cannot install anything
+    id() { echo 1000; } # a user who cannot install packages
     need_package dpkg || no "a package that is installed counts as missing"
     ! need_package dpkg no-such-package >"$work/out" 2>&1 || no "a missing package counts as installed"
   )
   says 'missing: no-such-package (Debian'
-  ok "only packages that are not installed are asked for"
+  ok "only missing packages are requested"
 fi
 
-# --- without running anything
+# --- static checks
 
 shellcheck -s sh deploy/install.sh
 shellcheck -s sh deploy/openrc/tidegate.periodic
-shellcheck -s sh -e SC2034,SC1091 deploy/openrc/tidegate-edge # settings that openrc-run reads; a file of the machine's own
+shellcheck -s sh -e SC2034,SC1091 deploy/openrc/tidegate-edge # variables read by openrc-run; a sourced file that exists only on the target
 shellcheck -x deploy/check-install.sh
 ok "shellcheck"
 if command -v systemd-analyze >/dev/null 2>&1; then
@@ -436,7 +436,7 @@ if command -v systemd-analyze >/dev/null 2>&1; then
   cp -r /usr/lib/systemd/system "$root/usr/lib/systemd/" 2>/dev/null || true
   systemd-analyze verify --root="$root" --man=no tidegate-edge.service tidegate-cloud.service >"$work/out" 2>&1 || no "systemd-analyze verify"
   ! grep tidegate "$work/out" || no "systemd-analyze verify"
-  ok "systemd knows every key of the units"
+  ok "systemd recognizes every key of the units"
 else
   echo "not checked: systemd-analyze is not on this machine"
 fi

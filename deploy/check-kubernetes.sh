@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# The manifests in deploy/kubernetes are what the Helm chart makes, are valid for Kubernetes 1.25 and 1.37, hold configurations
-# that Tidegate accepts, and keep the policies in deploy/policies. What needs a tool that is not here is said to be unchecked.
-# usage: deploy/check-kubernetes.sh [--write] [TIDEGATE]    (target/debug/tidegate; --write: make deploy/kubernetes anew, with helm)
+# Checks that the manifests in deploy/kubernetes match the Helm chart, are valid for Kubernetes 1.25 and 1.37, contain valid Tidegate
+# configurations, and satisfy the policies in deploy/policies. Checks whose tool is missing are reported as not checked.
+# usage: deploy/check-kubernetes.sh [--write] [TIDEGATE]    (target/debug/tidegate; --write: regenerate deploy/kubernetes with helm)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
@@ -24,15 +24,15 @@ if ! "$venv/bin/python" -c 'import kubernetes_validate' >/dev/null 2>&1; then
   "$venv/bin/pip" install -q 'kubernetes-validate==1.37.0'
 fi
 
-# The chart's plain manifests; Helm's own comments say where each part comes from.
+# Renders the chart to plain manifests. Helm adds a comment with the source of each document.
 render() { # FILE ARGUMENT…
   local file=$1
   shift
-  { echo "# Made from deploy/helm/tidegate by deploy/check-kubernetes.sh --write."
-    # Helm 4 ends each of them with an empty line.
+  { echo "# Generated from deploy/helm/tidegate by deploy/check-kubernetes.sh --write."
+    # Helm 4 adds an empty line after each document.
     helm template tidegate "$chart" --kube-version 1.32.0 "$@" | sed -z 's/\n\n---/\n---/g; s/\n\n$/\n/'; } >"$work/$file"
 }
-# Debian has no Helm, conda-forge has.
+# Helm is not in Debian, but it is in conda-forge.
 if ! command -v helm >/dev/null 2>&1 && command -v micromamba >/dev/null 2>&1; then
   [ -x .work/helm/bin/helm ] || micromamba create -y -q -p .work/helm -c conda-forge kubernetes-helm >/dev/null || true
   PATH=$PATH:$PWD/.work/helm/bin
@@ -47,7 +47,7 @@ if command -v helm >/dev/null 2>&1; then
   [ -z "$write" ] || { mkdir -p deploy/kubernetes && cp "$work"/*.yaml deploy/kubernetes/; }
   for file in "$work"/*.yaml; do diff -u "deploy/kubernetes/$(basename "$file")" "$file"; done
   helm lint --quiet --strict --kube-version 1.32.0 $chart
-  ok "deploy/kubernetes is what the chart makes"
+  ok "deploy/kubernetes matches the chart"
   # shellcheck disable=SC2086 # two options
   helm template tidegate $chart $monitors -f - >"$work/secret" <<'YAML'
 cloud:
@@ -60,8 +60,8 @@ YAML
   grep -q 'secret: {secretName: mine, defaultMode: 0440}' "$work/secret"
   [ "$(grep -c 'port: http, scheme: HTTPS}' "$work/secret") $(grep -c 'port: http, scheme: HTTP}' "$work/secret")" = "3 3" ]
   [ "$(grep -c '^    release: prometheus$' "$work/secret")" = 1 ]
-  ok "the cloud gets its secret, and is asked over HTTPS when it has a certificate; its ServiceMonitor has the labels that are wanted"
-  # wins ROLE LINE: the address that wins over a configuration with that line in [http]
+  ok "the cloud mounts its secret and is probed over HTTPS when it has a certificate; its ServiceMonitor has the requested labels"
+  # wins ROLE LINE: prints the address that overrides a configuration with LINE in [http]
   wins() {
     printf '[http]\n%s\n' "$2" >"$work/http"
     helm template tidegate $chart --set-file "$1.config=$work/http" | sed -n 's/.*TIDEGATE_HTTP_LISTEN, value: "\(.*\)"}/\1/p'
@@ -72,12 +72,12 @@ YAML
     [ "$(wins "$role" "listen = \"127.0.0.1:$port\"")" = "0.0.0.0:$port" ]
     [ "$(wins "$role" "#listen = \"[::]:$port\"")" = "0.0.0.0:$port" ]
   done
-  ok "the configuration's address counts if the probes reach it, also where there is no IPv4"
+  ok "the configured address is used if the probes can reach it, including on IPv6-only clusters"
 else
-  echo "not checked: helm is not on this machine, so whether deploy/kubernetes is what the chart makes"
+  echo "not checked: whether deploy/kubernetes matches the chart (helm is not installed)"
 fi
 
-# ServiceMonitor is the Prometheus operator's, and in no schema of Kubernetes.
+# ServiceMonitor belongs to the Prometheus operator and is not in the Kubernetes schemas.
 for version in 1.25.0 1.37.0; do
   for file in deploy/kubernetes/*.yaml; do
     [ "$file" != deploy/kubernetes/servicemonitor.yaml ] || continue
@@ -86,12 +86,12 @@ for version in 1.25.0 1.37.0; do
   ok "the schemas of Kubernetes $version"
 done
 
-# The configurations inside, with keys and devices where they look for them; and the names and versions.
+# Extract the embedded configurations, and check names and versions.
 "$venv/bin/python" - "$work" "$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)" <<'PYTHON'
 import glob, json, sys, yaml
 work, version = sys.argv[1:]
 chart = yaml.safe_load(open("deploy/helm/tidegate/Chart.yaml"))
-assert chart["version"] == chart["appVersion"] == version, f"Chart.yaml is not of version {version}"
+assert chart["version"] == chart["appVersion"] == version, f"Chart.yaml does not have version {version}"
 assert f"tidegate:{version}" in open("deploy/docker/Dockerfile").read(), "the Dockerfile names another version"
 for path in sorted(glob.glob("deploy/kubernetes/*.yaml")):
     config = ""
@@ -102,13 +102,13 @@ for path in sorted(glob.glob("deploy/kubernetes/*.yaml")):
             open(f"{work}/{path.split('/')[-1]}-{name}", "w").write(text.replace("/etc/tidegate/", f"{work}/"))
         if document["kind"] == "PersistentVolumeClaim":
             kept = document["metadata"].get("annotations", {}).get("helm.sh/resource-policy") == "keep"
-            assert kept, f"{path}: helm uninstall would delete what is stored"
+            assert kept, f"{path}: helm uninstall would delete the stored events"
         template = document.get("spec", {}).get("template", {}) if document["kind"] in ("DaemonSet", "Deployment") else {}
         for container in template.get("spec", {}).get("containers", ()):
             assert container["image"] == f"tidegate:{version}", f"{path}: {container['image']}"
             port = next(port["containerPort"] for port in container["ports"] if port["name"] == "http")
             assert f'\nlisten = "0.0.0.0:{port}"\n' in config, f"{path}: the probes do not reach port {port}"
-            assert "TIDEGATE_HTTP_LISTEN" not in str(container), f"{path}: a configuration for IPv6 alone would not count"
+            assert "TIDEGATE_HTTP_LISTEN" not in str(container), f"{path}: an IPv6-only configuration would be overridden"
 PYTHON
 ok "names and versions"
 "$tidegate" keys server --name gw.plant.example --dir "$work/keys" >/dev/null
@@ -116,14 +116,14 @@ mkdir -p "$work/tls" "$work/devices"
 cp "$work/keys/server.pem" "$work/tls/tls.crt"
 cp "$work/keys/server.key" "$work/tls/tls.key"
 "$tidegate" devices add press-7 --file "$work/devices/devices.toml" >/dev/null 2>&1
-# As docs/install.md makes it.
+# Create the configuration as the installation guide does.
 sed -n '/^edge:/,/^  tlsSecret:/s/^    //p' $chart/values.yaml | sed "s|/etc/tidegate/|$work/|" >"$work/values-edge.toml"
 grep -q '^\[uplink\]' "$work/values-edge.toml"
 for file in "$work"/*-edge.toml; do "$tidegate" check --edge "$file" >/dev/null; done
 for file in "$work"/*-cloud.toml; do "$tidegate" check --cloud "$file" >/dev/null; done
 ok "the configurations in the manifests"
 
-# CI has built it beside the program that is checked.
+# In CI, it is already built next to the tidegate binary.
 policies=$(dirname "$tidegate")/tidegate-policies
 if [ -x "$policies" ]; then
   "$policies" deploy/policies "$work"/*.json

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Every metric, label and label's value in the dashboards and alerts exists: in the /metrics of a running edge and a running
-# cloud process, or, for what shows only after use, where the source registers it. And the alerts' own tests, with promtool.
+# Checks that every metric, label and label value in the dashboards and alerts exists in /metrics of a running edge or cloud process.
+# Metrics that appear only after use are looked up in the source. Also runs the alert tests with promtool.
 # usage: deploy/check-observability.sh [TIDEGATE]    (target/debug/tidegate)
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -21,9 +21,9 @@ ok() { checks=$((checks + 1)); echo "ok: $*"; }
 
 python3 deploy/grafana/make.py "$work"
 for name in edge cloud models; do cmp "$work/$name.json" "deploy/grafana/$name.json"; done
-ok "the dashboards are what make.py makes"
+ok "the dashboards match the output of make.py"
 
-# An edge that has taken and refused something, with TLS, so that its metrics show.
+# Start an edge with TLS and send it a valid and an invalid event, so that its metrics appear.
 edge=127.0.0.1:$(free_port) tls=127.0.0.1:$(free_port) mqtt=127.0.0.1:$(free_port) cloud=127.0.0.1:$(free_port)
 "$tidegate" keys server --name localhost --dir "$work/tls" >/dev/null
 cat >"$work/edge.toml" <<TOML
@@ -53,16 +53,16 @@ curl -fsS "http://$cloud/metrics" >>"$work/metrics"
 
 python3 - "$work/metrics" <<'PYTHON'
 import glob, json, re, subprocess, sys
-# What runs shows: the label names and values of every sample.
+# The label names and values of every exported sample.
 shown = {}
 for line in open(sys.argv[1]):
     if (m := re.match(r"(tidegate_\w+)(?:\{(.*)\})? ", line)):
         labels = shown.setdefault(m[1], {})
         for name, value in re.findall(r'(\w+)="([^"]*)"', m[2] or ""):
             labels.setdefault(name, set()).add(value)
-# What is registered shows after use.
+# Registered metrics, some of which appear only after use.
 source = subprocess.check_output(["cat", *glob.glob("src/**/*.rs", recursive=True)], text=True)
-# By a call, or as a line of the macro `metrics!`: field: Type = "name", "help".
+# They are registered by a call, or by a line of the `metrics!` macro: field: Type = "name", "help".
 registered = set(re.findall(r'(?:register\(|: [\w<>, ]+ =)\s*"(\w+)",', source))
 PROMETHEUS = {"instance", "job", "le"}
 texts = {}
@@ -76,7 +76,7 @@ for m in re.finditer(r"alert: (\w+)\n\s+expr: (.*?)\n\s+(?:for|labels):", rules,
 assert len(texts) > 50, texts
 wrong, later, names = [], set(), set()
 for where, text in texts.items():
-    # "up" is a metric of Prometheus itself, with what the discovery of targets says of them.
+    # "up" comes from Prometheus itself and has the labels of service discovery.
     labels = {"namespace", "cluster"} if re.search(r"\bup\{", text) else set()
     for name, selector in re.findall(r"(tidegate_\w+)(?:\{([^}]*)\})?", text):
         names.add(name)
@@ -98,10 +98,10 @@ for where, text in texts.items():
     for by in re.findall(r"by \(([^)]*)\)", text) if labels is not None else ():
         for label in re.split(r",\s*", by):
             if label not in labels | PROMETHEUS:
-                wrong.append(f"{where}: nothing in it has the label {label}")
+                wrong.append(f"{where}: no metric in the query has the label {label}")
 if wrong:
     sys.exit("\n".join(wrong))
-print(f"ok: {len(names) - len(later)} metrics in {len(texts)} queries are shown by running processes; registered, and shown after use: {', '.join(sorted(later))}")
+print(f"ok: {len(names) - len(later)} metrics in {len(texts)} queries are exported by running processes; registered, but exported only after use: {', '.join(sorted(later))}")
 PYTHON
 checks=$((checks + 1))
 
@@ -109,8 +109,8 @@ command -v promtool >/dev/null 2>&1 || [ "$(id -u)" != 0 ] || need_server promet
 if command -v promtool >/dev/null 2>&1; then
   promtool check rules deploy/prometheus/rules.yml >/dev/null
   (cd deploy/prometheus && promtool test rules rules_test.yml >/dev/null)
-  ok "the alerts' own tests"
-  # The dashboards' queries as rules, so that promtool reads them.
+  ok "the alert tests"
+  # Wrap the dashboard queries in rules, so that promtool parses them.
   python3 - "$work/queries.yml" <<'PYTHON'
 import glob, json, sys
 queries = [t["expr"] for p in glob.glob("deploy/grafana/*.json") for panel in json.load(open(p))["panels"] for t in panel.get("targets", ())]
@@ -118,8 +118,8 @@ plain = [q.replace("$__rate_interval", "5m").replace("$instance", ".*") for q in
 json.dump({"groups": [{"name": "queries", "rules": [{"record": f"query:{i}", "expr": q} for i, q in enumerate(plain)]}]}, open(sys.argv[1], "w"))
 PYTHON
   promtool check rules "$work/queries.yml" >"$work/out" 2>&1 || { cat "$work/out" >&2; exit 1; }
-  ok "the dashboards' queries can be read"
+  ok "the dashboard queries are valid"
 else
-  echo "not checked: promtool is not on this machine, so the alerts' own tests"
+  echo "not checked: the alert tests (promtool is not installed)"
 fi
 echo "$checks passed, 0 failed"

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Builds the static program for a gateway with an ARM processor, and uses it, emulated where this machine is another: it takes events
-# by HTTP and MQTT, is killed, opens again and drains to a real broker, where Pulsar's own client counts. Its size is held to a bound.
-# usage: deploy/check-static.sh [--binary FILE] [aarch64|x86_64|armv7]    (aarch64, built by deploy/build.sh; FILE: built before)
+# Builds the static ARM binary, checks its size and runs it, emulated if necessary. The gateway accepts events over HTTP and MQTT,
+# is killed, restarts and drains to a real broker, where the official Pulsar client counts the events.
+# usage: deploy/check-static.sh [--binary FILE] [aarch64|x86_64|armv7]    (aarch64, built by deploy/build.sh; FILE: a prebuilt binary)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
-readonly BYTES_MAX=15500000 # what it has come to; the aim is 8 MB
-readonly EVENTS=300 # by each way in
+readonly BYTES_MAX=15500000 # the current size; the goal is 8 MB
+readonly EVENTS=300 # per protocol
 target=aarch64 binary=''
 while [ $# -gt 0 ]; do
   case $1 in
@@ -68,10 +68,10 @@ TOML
 start() {
   "${run[@]}" "$binary" edge --config "$work/edge.toml" >>"$work/edge.log" 2>&1 &
   pid=$!
-  disown "$pid" # its end is no news
+  disown "$pid" # suppresses the shell's message when it is killed
   for _ in $(seq 300); do
     curl -fsS -o /dev/null "http://127.0.0.1:$http/readyz" 2>/dev/null && return
-    kill -0 "$pid" 2>/dev/null || no "the edge ended"
+    kill -0 "$pid" 2>/dev/null || no "the edge exited"
     sleep 0.1
   done
   no "the edge is not ready after 30 s"
@@ -83,7 +83,7 @@ for n in $(seq $EVENTS); do
   printf 'url = "http://127.0.0.1:%s/v1/devices/press-7/events"\nheader = "content-type: application/json"\ndata = "{\\"n\\":%s}"\noutput = /dev/null\nfail\nnext\n' "$http" "$n"
 done | sed '$d' | curl -sS -K - || no "HTTP"
 seq -f '{"n":%.0f}' $((EVENTS + 1)) $((2 * EVENTS)) | mosquitto_pub -p "$mqtt" -i press-7 -q 1 -t devices/press-7/reading -l || no "MQTT"
-[ "$(backlog)" = $((2 * EVENTS)) ] || no "$(backlog) events wait of $((2 * EVENTS)) acknowledged ones"
+[ "$(backlog)" = $((2 * EVENTS)) ] || no "$(backlog) events are in the backlog, but $((2 * EVENTS)) were acknowledged"
 kill -9 "$pid"
 while kill -0 "$pid" 2>/dev/null; do sleep 0.1; done
 ok "$EVENTS events by HTTP and $EVENTS by MQTT acknowledged; killed"
@@ -95,7 +95,7 @@ for _ in $(seq 300); do
   [ "$(backlog)" != 0 ] || break
   sleep 0.2
 done
-[ "$(backlog)" = 0 ] || no "$(backlog) events still wait after a minute"
+[ "$(backlog)" = 0 ] || no "$(backlog) events are still in the backlog after a minute"
 "$TIDEGATE_TEST_PYTHON" tests/support/count.py "pulsar://127.0.0.1:$port" persistent://tidegate/telemetry/telemetry >"$work/counted"
 python3 - "$work/counted" $((2 * EVENTS)) <<'PYTHON' || no "counted: $(cat "$work/counted")"
 import json, sys
@@ -103,5 +103,5 @@ counted, events = json.load(open(sys.argv[1])), int(sys.argv[2])
 wanted = {"messages": events, "distinct": events, "highest": events, "missing": 0, "out_of_order": 0, "altered": 0}
 sys.exit({key: counted[key] for key in wanted} != wanted)
 PYTHON
-ok "opened again and drained: Pulsar's own client counts $((2 * EVENTS)), none missing, double, altered or out of order"
+ok "restarted and drained: the official Pulsar client counts $((2 * EVENTS)), none missing, duplicated, altered or out of order"
 echo "$checks passed, 0 failed"

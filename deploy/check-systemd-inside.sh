@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What deploy/check-systemd.sh does inside the machine that it boots. Not for any other: it installs, breaks and removes.
+# Runs inside the VM that deploy/check-systemd.sh boots. Never run it elsewhere: it installs, breaks and removes the service.
 set -Eeuo pipefail
 cd /root/tidegate
 stage=$(sed -n 's/.*check=\([^ ]*\).*/\1/p' /proc/cmdline)
@@ -13,30 +13,30 @@ no() {
   sleep 1000
 }
 trap 'no "line $LINENO: $BASH_COMMAND"' ERR
-# Not is-active, whose exit code would be taken for a failure.
+# Avoids is-active, whose exit code would trigger the ERR trap.
 state() { systemctl show -P ActiveState tidegate-edge; }
 pid() { systemctl show -P MainPID tidegate-edge; }
 text() { systemctl show -P StatusText tidegate-edge; }
-# eventually COMMAND…: within a minute of an emulated processor.
+# eventually COMMAND…: retries for about a minute, because the emulated processor is slow.
 eventually() {
   for _ in $(seq 240); do
     ! "$@" 2>/dev/null || return 0
     sleep 0.25
   done
-  no "not within a minute: $*"
+  no "timed out after a minute: $*"
 }
 ready() { [ "$(state)" = active ] && curl -fsS -m 5 -o /dev/null $url/readyz; }
 another() { ready && [ "$(pid)" != "$1" ]; }
 says() { text | grep -q "$1"; }
-# The sequence that the event got.
+# Posts an event and prints its sequence number.
 post() { curl -fsS -m 60 -H 'content-type: application/json' -d '{"temperature":21.5}' $url/v1/devices/sensor-1/events | sed -n 's/.*"last":\([0-9]*\).*/\1/p'; }
 
 install_and_upgrade() {
-  deploy/install.sh --role edge --binary dist/v1 | grep -q 'readyz answers'
+  deploy/install.sh --role edge --binary dist/v1 | grep -q 'readyz responds'
   ready
-  says 'takes events; nothing waits'
+  says 'accepting events; no backlog'
   [ "$(post)" = 1 ]
-  ok "install.sh: systemd says ready when events are taken, and one sentence about the gateway"
+  ok "install.sh: systemd reports ready once events are accepted, and shows a status line"
   score=$(systemd-analyze security --no-pager tidegate-edge | sed -n 's/.*exposure level.*: \([0-9.]*\) .*/\1/p')
   awk "BEGIN { exit !($score <= 2.0) }"
   ok "systemd-analyze security of the running service: $score"
@@ -45,12 +45,12 @@ install_and_upgrade() {
   systemctl reload tidegate-edge
   [ "$(pid)" = "$before" ] && [ "$(state)" = active ]
   journalctl -u tidegate-edge -o cat | grep -q 'configuration reloaded'
-  ok "reload: the same process, ready again when the configuration is read"
+  ok "reload: the same process is ready again after reading the configuration"
 
   kill -KILL "$before"
   eventually another "$before"
   [ "$(post)" = 2 ]
-  ok "kill -9: started again, with its events"
+  ok "kill -9: restarted with its events intact"
 
   # shellcheck disable=SC2016 # "$@" is for the script that is written
   printf '#!/bin/sh\ncase $1 in edge) exec sleep 1000 ;; *) exec /root/tidegate/dist/v1 "$@" ;; esac\n' >dist/hangs
@@ -59,13 +59,13 @@ install_and_upgrade() {
   deploy/install.sh --role edge --binary dist/hangs --wait 5 || result=$?
   [ $result = 75 ]
   [ "$(post)" = 3 ]
-  ok "an upgrade that never says that it is ready goes back"
+  ok "an upgrade that never becomes ready is rolled back"
   { cat dist/v1; echo; } >dist/v2
   chmod +x dist/v2
   deploy/install.sh --role edge --binary dist/v2
   cmp dist/v2 /usr/local/bin/tidegate
   [ "$(post)" = 4 ]
-  ok "a good upgrade stays"
+  ok "a good upgrade is kept"
 }
 
 watchdog() {
@@ -78,19 +78,19 @@ watchdog() {
   eventually another "$before"
   journalctl -u tidegate-edge -o cat | grep -qi 'watchdog timeout'
   [ "$(post)" = 5 ]
-  ok "a process that stands still is started again by the watchdog"
+  ok "the watchdog restarts a stalled process"
 
   before=$(pid)
   fsfreeze --freeze /var/lib/tidegate
   post >/tmp/late &
   eventually says 'the disk does not answer'
-  sleep 21 # with the wait above more than the watchdog's time, and less than a request may take
+  sleep 21 # with the wait above, longer than the watchdog timeout but shorter than the request timeout
   [ "$(pid)" = "$before" ]
   fsfreeze --unfreeze /var/lib/tidegate
   wait $!
   [ "$(cat /tmp/late)" = 6 ]
   [ "$(pid)" = "$before" ]
-  ok "a disk that hangs is told and restarts nothing; what waited is answered when it is back"
+  ok "a hung disk is reported and causes no restart; pending requests complete when it recovers"
 }
 
 package() {
@@ -102,18 +102,18 @@ package() {
   systemctl enable --now tidegate-edge
   ready
   [ "$(post)" = 7 ]
-  ok "the package instead, enabled by hand: ready at once, with the events of before"
+  ok "the package replaces the script installation: ready once enabled, with the earlier events"
   before=$(pid)
   dpkg --install dist/*.deb
   eventually another "$before"
-  ok "the package again: what runs is restarted"
+  ok "reinstalling the package restarts the running service"
 }
 
 if [ "$stage" = install ]; then
   install_and_upgrade
   watchdog
   package
-  # Until the power is cut.
+  # Post events until the power is cut.
   while last=$(post); do echo "acknowledged $last"; done
   no "posting ended"
 fi
@@ -124,7 +124,7 @@ last=$(post)
 [ "$last" -gt "$acknowledged" ]
 waiting=$(curl -fsS $url/v1/status | sed -n 's/.*"backlog_events": *\([0-9]*\).*/\1/p' | head -n 1)
 [ "$waiting" = "$last" ]
-ok "a power cut: up by itself, all $acknowledged acknowledged events are there"
+ok "after a power cut: started automatically, all $acknowledged acknowledged events are intact"
 dpkg --purge tidegate
 [ "$(state)" != active ]
 [ -z "$(find /etc /usr -name '*tidegate*')" ] && [ -z "$(ls -A /var/lib/tidegate)" ]

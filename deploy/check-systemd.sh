@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
-# Installs Tidegate in a small Debian with a running systemd: by deploy/install.sh and by the package, with upgrades, a bad one,
-# reload, kill -9, the watchdog, a disk that hangs, and a power cut. The machine is emulated (qemu, no KVM needed) and made of
-# Debian's packages; what happens in it is in check-systemd-inside.sh.
+# Tests Tidegate under a real systemd in a minimal Debian VM (qemu, no KVM needed): installation with deploy/install.sh and with
+# the package, good and bad upgrades, reload, kill -9, the watchdog, a hung disk and a power cut. The steps that run inside
+# the VM are in check-systemd-inside.sh.
 # usage: deploy/check-systemd.sh [TIDEGATE]    (target/debug/tidegate, or a static one)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
 . /etc/os-release
 if [ "$(uname -m)" != x86_64 ] || [ "$ID" != debian ] || [ "$(id -u)" != 0 ]; then
-  echo "not checked: a running systemd (needs root on an x86-64 Debian, to make another one of its packages)"
+  echo "not checked: a running systemd (needs root on x86-64 Debian to build the VM)"
   exit 0
 fi
 need qemu-system-x86_64=qemu-system-x86 mmdebstrap=mmdebstrap mke2fs=e2fsprogs shellcheck=shellcheck
 shellcheck -x deploy/check-systemd.sh deploy/check-systemd-inside.sh
 tidegate=$(realpath "${1:-target/debug/tidegate}")
-BOOT_MAX=${CHECK_BOOT_MAX:-600} # seconds for one life of the machine; an idle one needs about 60
+BOOT_MAX=${CHECK_BOOT_MAX:-600} # timeout in seconds for one boot of the VM; about 60 are needed on an idle host
 work=$(mktemp -d)
 trap '[ -z "${qemu:-}" ] || kill -KILL "$qemu" 2>/dev/null; rm -rf "$work"' EXIT
 
-# The system, made once per clone and release.
+# The base system is built once per clone and Debian release.
 kernel=$(deploy/kernel.sh)
 base=$PWD/.work/systemd/$VERSION_CODENAME
 if [ ! -e "$base/root" ]; then
@@ -35,11 +35,11 @@ cp -r deploy config "$root/root/tidegate/"
 strip -o "$root/root/tidegate/dist/v1" "$tidegate" 2>/dev/null || cp "$tidegate" "$root/root/tidegate/dist/v1"
 chmod 0755 "$root/root/tidegate/dist/v1"
 DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 deploy/deb.sh --binary "$root/root/tidegate/dist/v1" --out "$root/root/tidegate/dist" >/dev/null
-# The data has a disk of its own, which can be made to hang alone.
+# The data is on a separate disk, so that it can be frozen on its own.
 truncate -s 256M "$work/data.img"
 mke2fs -q -t ext4 "$work/data.img"
 mkdir -p "$root/var/lib/tidegate" "$root/etc/systemd/system/local-fs.target.wants"
-# Not in fstab: that would need udev to look at all devices first, which takes an emulated processor long.
+# Not in fstab, which would wait for udev to scan all devices. That is slow under emulation.
 cat >"$root/etc/systemd/system/data.service" <<'UNIT'
 [Unit]
 DefaultDependencies=no
@@ -70,7 +70,7 @@ done
 mke2fs -q -t ext4 -d "$root" "$work/root.img" 1200M
 rm -rf "$root"
 
-# life STAGE UNTIL: boots, and shows what the machine says, until it says UNTIL; then its power is cut.
+# life STAGE UNTIL: boots the VM, cuts its power once it prints UNTIL, and shows its results.
 life() {
   : >"$work/log"
   qemu-system-x86_64 -accel tcg,thread=multi -cpu max -smp 2 -m 768 -display none -nodefaults -no-reboot -serial "file:$work/log" \
@@ -82,7 +82,7 @@ life() {
   until grep -q "$2" "$work/log"; do
     if grep -q -e '^FAILED' -e 'Failed.*check.service' "$work/log" || [ $SECONDS -gt $end ] || ! kill -0 $qemu 2>/dev/null; then
       tr -d '\r' <"$work/log" | tail -n 60 >&2
-      echo "FAILED in a machine with systemd, stage $1" >&2
+      echo "FAILED in the systemd VM, stage $1" >&2
       exit 1
     fi
     sleep 0.5

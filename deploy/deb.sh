@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Makes the Debian package that [package.metadata.deb] in Cargo.toml describes, from a program that is built already, with dpkg-deb
-# alone: also for another architecture, and without cargo-deb.
-# usage: deploy/deb.sh --binary FILE [--arch amd64|arm64|armhf] [--version VERSION] [--out DIR]    (this machine's; Cargo.toml's; .)
+# Builds the Debian package described by [package.metadata.deb] in Cargo.toml from a prebuilt binary. Uses dpkg-deb instead of
+# cargo-deb, and also works for other architectures.
+# usage: deploy/deb.sh --binary FILE [--arch amd64|arm64|armhf] [--version VERSION] [--out DIR]    (defaults: this machine, Cargo.toml, .)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
@@ -14,11 +14,11 @@ while [ $# -gt 0 ]; do
     --arch) arch=$2 ;;
     --version) version=$2 ;;
     --out) out=$2 ;;
-    *) echo "$1 is not known" >&2; exit 64 ;;
+    *) echo "unknown option $1" >&2; exit 64 ;;
   esac
   shift 2
 done
-[ -f "$binary" ] || { echo "say which program: --binary FILE" >&2; exit 64; }
+[ -f "$binary" ] || { echo "binary not found; specify it with --binary FILE" >&2; exit 64; }
 binary=$(realpath "$binary")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -31,7 +31,7 @@ package = manifest["package"] | manifest["workspace"]["package"]
 deb = package["metadata"]["deb"]
 for source, target, mode in deb["assets"]:
     paths = [binary] if source == "target/release/tidegate" else sorted(glob.glob(source))
-    assert paths, f"{source}: there is no such file"
+    assert paths, f"{source}: no such file"
     for path in paths:
         to = root / target / os.path.basename(source if path == binary else path)
         to.parent.mkdir(parents=True, exist_ok=True)
@@ -44,7 +44,7 @@ License: {package["license"]}; on Debian systems its text is in /usr/share/commo
 (doc / "copyright").chmod(0o644)
 
 def needs():
-    """What "$auto" stands for: a static program needs nothing, another one the C library that it was linked with."""
+    """Resolves "$auto": nothing for a static binary, otherwise the C library that it was linked against."""
     elf = subprocess.run(["readelf", "--dynamic", "--version-info", binary], capture_output=True, text=True).stdout
     if "(NEEDED)" not in elf:
         return None
@@ -65,14 +65,14 @@ for script in glob.glob(deb["maintainer-scripts"] + "*"):
     shutil.copyfile(script, to)
     to.chmod(0o755)
 PYTHON
-# In the program's own words; one for another machine does not run here.
+# The binary generates its completions and man pages, which fails if it is for another architecture.
 words=$work/usr/share/bash-completion/completions pages=$work/usr/share/man/man1
 mkdir -p "$words" "$pages"
 if "$binary" completions bash >"$words/tidegate" 2>/dev/null && "$binary" man "$pages" >/dev/null; then
   gzip -9n "$pages"/*.1
 else
   rm -rf "$work/usr/share/bash-completion" "$work/usr/share/man"
-  echo "without completions and manual pages: $binary does not run on this machine" >&2
+  echo "skipping completions and man pages: $binary does not run on this machine" >&2
 fi
 find "$work" -type d -exec chmod 0755 {} +
 (cd "$work" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)

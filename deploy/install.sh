@@ -1,37 +1,37 @@
 #!/bin/sh
-# Installs, upgrades and removes Tidegate as a service of this machine. install.sh --help tells everything.
+# Installs, upgrades or removes the Tidegate service on this machine. See install.sh --help.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
-pause=${INSTALL_PAUSE:-1} # seconds between two looks at the service; tests are in a hurry
-EXIT_USAGE=64   # the call or the machine is wrong; nothing was changed
-EXIT_FAILED=70  # something failed; the message says how things stand
-EXIT_BACK=75    # the new binary did not become ready; the one before is back
+pause=${INSTALL_PAUSE:-1} # seconds between readiness checks; tests lower it
+EXIT_USAGE=64   # invalid arguments or unsuitable machine; nothing was changed
+EXIT_FAILED=70  # a step failed; the message describes the current state
+EXIT_BACK=75    # the new binary did not become ready; the previous one was restored
 
 usage() {
   cat <<'HELP'
-usage: install.sh --role edge|cloud --binary FILE [options]     install, or upgrade what is installed
-       install.sh --role edge|cloud --rollback [options]        go back to the binary before
-       install.sh --role edge|cloud --uninstall [--purge]       remove; data and configuration stay, unless --purge
+usage: install.sh --role edge|cloud --binary FILE [options]     install or upgrade
+       install.sh --role edge|cloud --rollback [options]        restore the previous binary
+       install.sh --role edge|cloud --uninstall [--purge]       uninstall; keeps data and configuration unless --purge
 
-Installs the program, a user "tidegate", the configuration's directory, a service (systemd or OpenRC), and starts it. Run again,
-it changes only what differs. A configuration that is there is never touched.
+Installs the binary, the user "tidegate", the configuration directory and a systemd or OpenRC service, then starts the service.
+Running it again changes only what differs. An existing configuration is never modified.
 
-  --role edge|cloud   a gateway between devices and Pulsar, or the cloud's side
-  --binary FILE       the tidegate program to install
-  --root DIR          lay everything out below DIR, for packages and images: no user is made, nothing is started
-  --prefix DIR        programs go to DIR/bin (/usr/local)
-  --service NAME      systemd, openrc or none (found out)
-  --start, --no-start call the service manager or do not (call it; with --root: do not)
-  --wait SECONDS      time for the service to become ready (60)
-  --uninstall         stop and remove the service, and the program unless the other role has a service or configuration here
-  --purge             with --uninstall: also data, events not yet delivered among them, configuration and keys
-  --rollback          put the program before in place, with the same check as for an upgrade
+  --role edge|cloud   edge: a gateway between devices and Pulsar; cloud: the cloud side
+  --binary FILE       the tidegate binary to install
+  --root DIR          install under DIR, for packages and images; creates no user and starts nothing
+  --prefix DIR        install the binary in DIR/bin (default: /usr/local)
+  --service NAME      systemd, openrc or none (default: detected)
+  --start, --no-start whether to call the service manager (default: yes, except with --root)
+  --wait SECONDS      how long to wait for the service to become ready (default: 60)
+  --uninstall         stop and remove the service; keeps the binary if the other role has a service or configuration
+  --purge             with --uninstall: also delete configuration, keys and data, including undelivered events
+  --rollback          restore the previous binary, with the same checks as an upgrade
 
-Upgrades: the new program must run and accept the configuration, or nothing is changed. Then it takes the place of the old one,
-which stays beside it as tidegate.previous, and has --wait seconds to become ready: GET /readyz must say so three times. Otherwise
-the old one is put back and started, and the exit code is 75. A cloud process that was not ready before (Pulsar was away) only has
-to live (GET /healthz). What was stopped stays stopped. After an upgrade that was cut off run it again: it ends it, or goes back.
+Upgrades: nothing is changed unless the new binary runs and accepts the configuration. The old binary is kept as tidegate.previous.
+GET /readyz must succeed three times in a row within --wait seconds. Otherwise the old binary is restored and started, and the exit
+code is 75. A cloud process that was not ready before the upgrade (Pulsar was down) only has to pass GET /healthz. A stopped service
+stays stopped. If an upgrade is interrupted, run it again to complete it or roll it back.
 
 After the first installation on a gateway:
   nano /etc/tidegate/edge.toml && tidegate check /etc/tidegate/edge.toml && systemctl restart tidegate-edge
@@ -39,13 +39,13 @@ After the first installation on a gateway:
 
 Files                 edge                                     cloud
   configuration       /etc/tidegate/edge.toml                  /etc/tidegate/cloud.toml
-  variables, secrets  /etc/tidegate/edge.env                   /etc/tidegate/cloud.env        NAME=VALUE, if there is one
+  variables, secrets  /etc/tidegate/edge.env                   /etc/tidegate/cloud.env        NAME=VALUE, optional
   keys, certificates  /etc/tidegate/tls                        the same
   data                /var/lib/tidegate                        /var/lib/tidegate-cloud
   service             tidegate-edge                            tidegate-cloud
 
-Exit codes: 0 done; 64 the call or the machine is wrong, nothing was changed; 70 something failed, the message says how things
-stand; 75 the new program did not become ready and the one before is back.
+Exit codes: 0 success; 64 invalid arguments or unsuitable machine, nothing was changed; 70 a step failed, see the message;
+75 the new binary did not become ready and the previous one was restored.
 HELP
 }
 
@@ -54,13 +54,13 @@ warn() { printf '%s\n' "tidegate: $*" >&2; }
 refuse() { warn "$*"; exit $EXIT_USAGE; }
 fail() { warn "$*"; exit $EXIT_FAILED; }
 
-# --- the call
+# --- arguments
 
 role='' binary='' root='' prefix=/usr/local service='' start='' wait=60 action=install purge=
 while [ $# -gt 0 ]; do
   case $1 in
     --role | --binary | --root | --prefix | --service | --wait)
-      [ $# -ge 2 ] || refuse "$1 needs a value; install.sh --help shows all"
+      [ $# -ge 2 ] || refuse "$1 needs a value; see install.sh --help"
       case $1 in
         --role) role=$2 ;; --binary) binary=$2 ;; --root) root=${2%/} ;; --prefix) prefix=${2%/} ;; --service) service=$2 ;; --wait) wait=$2 ;;
       esac
@@ -71,21 +71,21 @@ while [ $# -gt 0 ]; do
     --rollback) action=rollback ;;
     --purge) purge=1 ;;
     -h | --help) usage; exit 0 ;;
-    *) refuse "$1 is not known; install.sh --help shows what is" ;;
+    *) refuse "unknown option $1; see install.sh --help" ;;
   esac
   shift
 done
-case $role in edge | cloud) ;; *) refuse "say --role edge (a gateway) or --role cloud; install.sh --help tells more" ;; esac
-case $service in '' | systemd | openrc | none) ;; *) refuse "--service is systemd, openrc or none, not $service" ;; esac
-case $wait in '' | *[!0-9]*) refuse "--wait is a number of seconds, not $wait" ;; esac
-case $prefix in /*) ;; *) refuse "--prefix must begin with a slash" ;; esac
-[ -z "$purge" ] || [ $action = uninstall ] || refuse "--purge goes with --uninstall"
+case $role in edge | cloud) ;; *) refuse "missing or invalid --role; use --role edge (a gateway) or --role cloud" ;; esac
+case $service in '' | systemd | openrc | none) ;; *) refuse "--service must be systemd, openrc or none, not $service" ;; esac
+case $wait in '' | *[!0-9]*) refuse "--wait must be a number of seconds, not $wait" ;; esac
+case $prefix in /*) ;; *) refuse "--prefix must be an absolute path" ;; esac
+[ -z "$purge" ] || [ $action = uninstall ] || refuse "--purge requires --uninstall"
 if [ -n "$root" ]; then
-  [ -d "$root" ] || refuse "--root $root: there is no such directory"
+  [ -d "$root" ] || refuse "--root $root: no such directory"
   root=$(cd "$root" && pwd)
   : "${start:=0}"
 elif [ "$(id -u)" != 0 ]; then
-  refuse "run this as root (sudo), or lay it out elsewhere with --root DIR"
+  refuse "run this as root (sudo), or install into a directory with --root DIR"
 fi
 : "${start:=1}"
 
@@ -96,15 +96,15 @@ if [ -z "$service" ]; then
   else service=none
   fi
 fi
-# It stands in the service's file, where these have a meaning.
+# The prefix is written into the service file, where these characters are special.
 case $action-$service-$prefix in install-none-*) ;; install-*[[:space:]\"\'\\%\$\`\;\|\&\<\>\(\)\*\?\#]*)
-  refuse "--prefix $prefix: choose a directory without spaces, quotes and the like in its name; no service could find the program" ;;
+  refuse "--prefix $prefix: the service file cannot contain this path; choose a directory without spaces, quotes or other special characters" ;;
 esac
 
 user=tidegate
 name=tidegate-$role
 program=$root$prefix/bin/tidegate
-untried=$program.untried # there while an upgrade is under way, and after one that was cut off
+untried=$program.untried # exists during an upgrade, and after an interrupted one
 share=$root$prefix/share
 config=$root/etc/tidegate/$role.toml
 env_file=$root/etc/tidegate/$role.env
@@ -115,21 +115,21 @@ esac
 case $service in
   systemd) unit=$root/etc/systemd/system/$name.service other_unit=$root/etc/systemd/system/tidegate-$other.service ;;
   openrc)
-    [ "$role" = edge ] || refuse "there is no OpenRC service of the cloud's side yet; use --service none and your own"
+    [ "$role" = edge ] || refuse "the cloud role has no OpenRC service yet; use --service none and provide your own"
     unit=$root/etc/init.d/$name other_unit=$root/etc/init.d/tidegate-$other ;;
   none) unit='' other_unit='' start=0 ;;
 esac
 
 # --- the service manager
 
-stopped='' # the process that a restart ends
+stopped='' # PID of the process that a restart stops
 
 manager() { # start | stop | restart | enable | disable | reload-units
   case $service-$1 in
     none-*) ;;
     systemd-enable | systemd-disable) systemctl --quiet "$1" "$name" ;;
     systemd-reload-units) systemctl daemon-reload ;;
-    # It would wait until the program says that it is ready, and one that never does is what "becomes" looks out for.
+    # Without --no-block, systemctl would wait for a binary that may never become ready. "becomes" checks readiness instead.
     systemd-restart)
       stopped=$(process)
       systemctl --no-block restart "$name" ;;
@@ -141,7 +141,7 @@ manager() { # start | stop | restart | enable | disable | reload-units
   esac
 }
 
-# "up", "failing" (restarted again and again, or given up), or "down".
+# Prints "up", "failing" (in a restart loop, or failed) or "down".
 state() {
   case $service in
     systemd)
@@ -157,7 +157,7 @@ state() {
   esac
 }
 
-# Which process it is, so that three answers are not those of three processes that ended.
+# Prints the service's PID, to tell one healthy process from several that each responded once and crashed.
 process() {
   case $service in
     systemd) systemctl show --property=MainPID --value "$name" ;;
@@ -167,11 +167,11 @@ process() {
 
 # --- readiness
 
-# The addresses of the configuration and of the service's variables, as the program itself understands them.
+# Runs a command with the service's environment variables, so that it sees the same configuration as the service.
 with_variables() {
   (
     if [ -r "$env_file" ]; then
-      # systemd's format, of which quotes are the only part that matters here; no shell reads it.
+      # The file is in systemd's format and must not be sourced by a shell. Only quotes need handling here.
       while IFS= read -r line || [ -n "$line" ]; do
         case $line in TIDEGATE_[A-Z]*=*) value=${line#*=} value=${value#[\"\']} value=${value%[\"\']}
           export "${line%%=*}=$value" ;;
@@ -192,7 +192,7 @@ http_address() {
   esac
 }
 
-answers() { # ADDRESS AND PATH: 2xx within two seconds. A cloud with a certificate, which is for another name, speaks HTTPS alone.
+answers() { # ADDRESS/PATH: succeeds on 2xx within 2 s. A cloud with a certificate serves only HTTPS, under another name.
   for url in "http://$1" "https://$1"; do
     if command -v curl >/dev/null 2>&1; then
       curl --noproxy '*' -kfsS -m 2 -o /dev/null "$url" 2>/dev/null && return 0
@@ -203,10 +203,10 @@ answers() { # ADDRESS AND PATH: 2xx within two seconds. A cloud with a certifica
   return 1
 }
 
-# PATH: three good answers in a row of one process, within $wait seconds. One answer may come from a program that ends
-# right after it, or from the one that is just being stopped.
+# PATH: waits up to $wait seconds for three consecutive successful responses from the same process. A single response could come
+# from a process that is about to crash, or from the one being stopped.
 becomes() {
-  # The time begins when the program before has ended, for which systemd gives it 45 s.
+  # The timeout starts once the old process has exited, which systemd allows 45 s for.
   turns=0
   while [ "${stopped:-0}" != 0 ] && [ "$(process)" = "$stopped" ] && [ $turns -lt 60 ]; do
     turns=$((turns + 1))
@@ -234,7 +234,7 @@ log_hint() {
 
 # --- files
 
-# As root with the right owners; somebody else can only lay files out for a package.
+# Sets the mode, and the owner when run as root. Other users can only stage files for a package.
 own() { # OWNER MODE PATH
   chmod "$2" "$3"
   if [ "$(id -u)" = 0 ] && { [ -z "$root" ] || id "$user" >/dev/null 2>&1; }; then chown "$1" "$3"; fi
@@ -244,7 +244,7 @@ directory() { # OWNER MODE PATH
   [ -d "$3" ] || { mkdir -p "$3" && own "$1" "$2" "$3"; }
 }
 
-# FROM TO MODE: in one step, or not at all; 1 if TO was the same already.
+# FROM TO MODE: replaces TO atomically. Returns 1 if TO was already identical.
 place() {
   ! cmp -s "$1" "$2" || return 1
   mkdir -p "$(dirname "$2")"
@@ -262,32 +262,32 @@ make_user() {
     [ -x $shell ] || shell=/sbin/nologin
     useradd --system --user-group --home-dir /var/lib/tidegate --no-create-home --shell $shell "$user"
   else
-    command -v adduser >/dev/null 2>&1 || refuse "useradd or adduser is needed to make the user $user (Debian's package passwd)"
+    command -v adduser >/dev/null 2>&1 || refuse "useradd or adduser is needed to create the user $user (Debian's package passwd)"
     addgroup -S "$user" 2>/dev/null || :
     adduser -S -D -H -h /var/lib/tidegate -s /sbin/nologin -G "$user" "$user"
   fi
-  say "made the user $user"
+  say "created the user $user"
 }
 
-# The example with its data where the service may write.
+# Creates the directories, and a configuration from the example with data paths that the service can write to.
 make_config() {
   directory "root:$user" 0750 "$root/etc/tidegate"
-  # The program gives keys to the owner of their directory.
+  # tidegate assigns new keys to the owner of their directory.
   directory "$user:$user" 0750 "$root/etc/tidegate/tls"
   directory "$user:$user" 0750 "$root$data"
   [ ! -e "$config" ] || return 0
   example=$here/../config/$role.toml
   [ -r "$example" ] || example=$root/usr/share/doc/tidegate/$role.toml
-  [ -r "$example" ] || refuse "the example config/$role.toml is missing beside deploy/install.sh; unpack the whole release"
+  [ -r "$example" ] || refuse "the example config/$role.toml is missing from the release; unpack the whole release"
   sed -e 's|^#data_dir = .*|data_dir = "/var/lib/tidegate"|' \
     -e 's|^#dir = "./tidegate-events"|dir = "/var/lib/tidegate-cloud/events"|' \
     -e 's|^#dir = "./tidegate-models"|dir = "/var/lib/tidegate-cloud/models"|' "$example" >"$config.new"
   own "root:$user" 0640 "$config.new"
   mv "$config.new" "$config"
-  say "made $config from the example"
+  say "created $config from the example"
 }
 
-# Completions and manual pages, where this machine has others. Nothing needs them.
+# Installs shell completions and man pages if this machine uses them. Both are optional.
 make_help() {
   if [ -d "$root/usr/share/bash-completion" ] && "$program" completions bash >"$share/words.new" 2>/dev/null; then
     mkdir -p "$share/bash-completion/completions"
@@ -297,7 +297,7 @@ make_help() {
   [ ! -d "$root/usr/share/man" ] || "$program" man "$share/man/man1" >/dev/null 2>&1 || :
 }
 
-# 0 if the unit is another one now.
+# Installs the service file. Returns 0 if it changed.
 make_unit() {
   [ -n "$unit" ] || return 1
   case $service in systemd) from=$here/systemd/$name.service mode=0644 ;; openrc) from=$here/openrc/$name mode=0755 ;; esac
@@ -316,10 +316,10 @@ make_unit() {
   return $changed
 }
 
-# The program must run on this machine and accept the configuration that is there, before anything is replaced.
+# Checks that the binary runs on this machine and accepts the existing configuration, before anything is replaced.
 try_program() {
-  if [ ! -f "$1" ] || [ ! -r "$1" ]; then refuse "$1: there is no such file, or it cannot be read"; fi
-  # Where it is to run from: /tmp may be memory, which a small gateway lacks, or a place that lets nothing run.
+  if [ ! -f "$1" ] || [ ! -r "$1" ]; then refuse "$1: no such file, or it cannot be read"; fi
+  # Test it in the target directory: /tmp may be mounted noexec, or use memory that a small gateway cannot spare.
   trial=$program.new
   [ -d "$(dirname "$trial")" ] || trial=$(mktemp)
   cp "$1" "$trial" || { rm -f "$trial"; refuse "cannot write $trial; nothing was changed"; }
@@ -332,7 +332,7 @@ try_program() {
   rm -f "$trial"
   case $result in
     1)
-      [ $start = 1 ] || { warn "$1 does not run here ($why); laid out all the same"; return 0; }
+      [ $start = 1 ] || { warn "$1 does not run here ($why); installing it anyway"; return 0; }
       refuse "$1 does not run on this machine ($(uname -m)), nothing was changed: $why" ;;
     2) refuse "$1 does not accept $config, nothing was changed:
 $why" ;;
@@ -343,10 +343,10 @@ $why" ;;
 
 need_client() {
   [ $start = 0 ] || command -v curl >/dev/null 2>&1 || command -v wget >/dev/null 2>&1 ||
-    refuse "curl or wget is needed to ask whether the service is ready; install one of them"
+    refuse "curl or wget is needed to check whether the service is ready; install one of them"
 }
 
-# Puts back what this call has replaced, or one that was cut off, and ends the script. Returns if that is nothing.
+# Restores the files replaced by this run or an interrupted one, then exits. Returns if there is nothing to restore.
 go_back() { # PATH, as for "becomes"
   if [ "$replaced$on_trial" != 00 ] && [ -e "$program.previous" ]; then
     mv -f "$program.previous" "$program"
@@ -357,16 +357,16 @@ go_back() { # PATH, as for "becomes"
   [ -z "${unit_before:-}" ] || { mv -f "$unit_before" "$unit" && manager reload-units; }
   manager restart || :
   waited=$wait
-  [ "$wait" -ge 60 ] || wait=60 # it is known to become ready, and there is nothing else to try
+  [ "$wait" -ge 60 ] || wait=60 # the previous version is known to work, and it is the last resort
   if becomes "$1"; then
-    warn "the new installation did not become ready within $waited s; the one before is back and answers. See: $(log_hint)"
+    warn "the new installation did not become ready within $waited s; the previous one was restored and is running. See: $(log_hint)"
     exit $EXIT_BACK
   fi
-  fail "the new installation did not become ready within $waited s, and the one before is back but does not answer either. See: $(log_hint)"
+  fail "the new installation did not become ready within $waited s, and the previous one was restored but is not responding either. See: $(log_hint)"
 }
 
-# Whether the service runs the program that is installed: an upgrade may have been cut off, or was the other role's. By the
-# content, as a replaced file has lost its name. What cannot be told counts as the same.
+# Checks whether the service runs the installed binary; it may not after an interrupted upgrade or an upgrade of the other role.
+# Compares contents, because a replaced file no longer has a name. Succeeds if the running binary cannot be read.
 is_current() {
   running=/proc/$(process)/exe
   [ ! -r "$running" ] || cmp -s "$running" "$program"
@@ -379,22 +379,22 @@ install() {
   make_config
   before=$(state) fresh=0
   if [ -n "$unit" ] && [ ! -e "$unit" ]; then fresh=1; fi
-  # What must be true afterwards.
+  # The endpoint that must respond after the installation.
   goal=/readyz
   if [ "$role-$fresh" = cloud-1 ]; then goal=/healthz
   elif [ "$role" = cloud ] || [ "$before" = up ]; then answers "$(http_address)/readyz" || goal=/healthz
   fi
-  sound=0 # the installed program runs and does what it has to
+  sound=0 # 1 if the installed binary is running and healthy
   if [ "$before" = up ] && is_current && answers "$(http_address)$goal"; then sound=1; fi
-  # The installed program has yet to show here that it is good: an upgrade was cut off, or was the other role's. That there is a
-  # tidegate.previous does not tell: it stays after good upgrades too.
+  # The installed binary is unproven after an interrupted upgrade or an upgrade of the other role. The existence of
+  # tidegate.previous does not show this, because it also remains after a successful upgrade.
   on_trial=0
   if [ $sound = 0 ] && { [ -e "$untried" ] || cmp -s "/proc/$(process)/exe" "$program.previous"; }; then on_trial=1; fi
-  # From here on it goes to its end, or back, also when the connection it was called over is gone.
+  # From here on, finish or roll back even if the terminal connection is lost.
   trap '' HUP
   replaced=0 unit_before=''
   if ! cmp -s "$binary" "$program"; then
-    # A program on trial is nothing to go back to.
+    # Never keep an unproven binary as the rollback target.
     if [ -e "$program" ] && { [ ! -e "$program.previous" ] || [ $on_trial = 0 ]; }; then
       ln -f "$program" "$program.previous" 2>/dev/null || cp -p "$program" "$program.previous"
     fi
@@ -410,36 +410,36 @@ install() {
   ! make_unit || unit_changed=1
   if [ $start = 1 ] && [ $unit_changed = 1 ]; then manager reload-units; fi
   if [ $start = 1 ]; then run; else say "installed $program ($role); nothing was started"; fi
-  [ "$service" != none ] || say "no service was made; to start it, as the user $user: '$prefix/bin/tidegate' $role --config /etc/tidegate/$role.toml"
+  [ "$service" != none ] || say "no service was created; start Tidegate as the user $user: '$prefix/bin/tidegate' $role --config /etc/tidegate/$role.toml"
   rm -f "$untried"
   [ -z "$unit_before" ] || rm -f "$unit_before"
 }
 
-# Starts or restarts as far as needed, and goes back if that fails.
+# Starts or restarts the service if needed, and rolls back on failure.
 run() {
   if [ $fresh = 1 ]; then
     manager enable
   elif [ "$before" = down ]; then
-    say "installed $program; $name was stopped and stays so"
+    say "installed $program; $name was stopped and was not started"
     return
   elif [ $sound = 1 ] && [ $replaced = 0 ] && [ $unit_changed = 0 ]; then
-    say "$name is installed and runs; nothing to do"
+    say "$name is installed and running; nothing to do"
     return
   fi
   manager restart || :
   if ! becomes $goal; then
     go_back $goal
-    fail "$name is installed but did not answer $goal within $wait s. See: $(log_hint)"
+    fail "$name is installed but did not respond to $goal within $wait s. See: $(log_hint)"
   fi
-  say "$name runs: http://$(http_address)$goal answers"
+  say "$name is running: http://$(http_address)$goal responds"
   if [ $replaced = 1 ] && [ -n "$other_unit" ] && [ -e "$other_unit" ]; then
-    say "tidegate-$other uses the same program: restart it when it suits"
+    say "tidegate-$other uses the same binary; restart it when convenient"
   fi
 }
 
 rollback() {
-  [ -e "$program.previous" ] || refuse "there is no $program.previous"
-  binary=$program.wanted # the upgrade puts another one in its place
+  [ -e "$program.previous" ] || refuse "cannot roll back: $program.previous does not exist"
+  binary=$program.wanted # the upgrade overwrites tidegate.previous
   trap 'rm -f "$binary"' EXIT
   ln -f "$program.previous" "$binary" 2>/dev/null || cp -p "$program.previous" "$binary"
   install
@@ -449,13 +449,13 @@ uninstall() {
   if [ -n "$unit" ] && [ -e "$unit" ]; then
     if [ -z "$root" ] || [ $start = 1 ]; then
       manager stop || :
-      [ "$(state)" != up ] || fail "$name does not stop; nothing was removed"
+      [ "$(state)" != up ] || fail "$name did not stop; nothing was removed"
       manager disable || :
     fi
     rm -f "$unit"
     if [ -z "$root" ] || [ $start = 1 ]; then manager reload-units; fi
   fi
-  # The other role may have another service manager, or none: then its configuration tells.
+  # The other role may use a different service manager or none, so also look for its configuration.
   last=1
   for trace in "/etc/systemd/system/tidegate-$other.service" "/etc/init.d/tidegate-$other" "/etc/tidegate/$other.toml"; do
     [ ! -e "$root$trace" ] || last=0
@@ -464,10 +464,10 @@ uninstall() {
     rm -f "$program" "$program.previous" "$program.new" "$program.wanted" "$untried" "$root/etc/logrotate.d/tidegate" "$root/etc/periodic/daily/tidegate" \
       "$share/bash-completion/completions/tidegate" "$share/man/man1/tidegate"*.1
   else
-    say "$program stays: there is a service or configuration of tidegate-$other"
+    say "kept $program: tidegate-$other still has a service or configuration"
   fi
   if [ -n "$purge" ]; then
-    # A disk of its own is emptied; that its directory stays is no failure.
+    # If the directory is a mount point, it cannot be removed; emptying it is enough.
     rm -rf "$root${data:?}" 2>/dev/null || [ -z "$(ls -A "$root$data")" ] || fail "cannot remove all of $root$data"
     rm -f "$config" "$env_file"
     if [ $last = 1 ]; then
@@ -476,15 +476,15 @@ uninstall() {
         if command -v userdel >/dev/null 2>&1; then userdel "$user"; else deluser "$user"; fi
       fi
     fi
-    say "removed $name with its data"
+    say "removed $name and its data"
   else
-    say "removed $name; $data and /etc/tidegate stay (--purge removes them, events not yet delivered among them)"
+    say "removed $name; kept $data and /etc/tidegate (--purge deletes them, including undelivered events)"
   fi
 }
 
 case $action in
   install)
-    [ -n "$binary" ] || refuse "say which program to install: --binary FILE"
+    [ -n "$binary" ] || refuse "missing --binary FILE; specify the binary to install"
     install ;;
   rollback) rollback ;;
   uninstall) uninstall ;;

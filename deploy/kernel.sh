@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Prints where a Linux kernel for emulated machines lies: Debian's small one, which finds disks and ext4 without modules, so that no
-# initrd is needed. Fetched once per clone and release; needs Debian on x86-64, not root.
+# Prints the path of a Linux kernel for test VMs. Debian's cloud kernel supports disks and ext4 without modules, so no initrd is
+# needed. It is downloaded once per clone and release. Requires Debian on x86-64, but not root.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . /etc/os-release
 if [ "$(uname -m)" != x86_64 ] || [ "$ID" != debian ]; then
-  echo "kernel.sh: this is $ID on $(uname -m), and the kernel comes from Debian's packages for x86-64" >&2
+  echo "kernel.sh: requires Debian on x86-64, but this is $ID on $(uname -m)" >&2
   exit 64
 fi
 dir=$PWD/.work/kernel/$VERSION_CODENAME

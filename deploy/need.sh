@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Sourced by the other scripts: makes sure that what they call is there. As root on Debian or Ubuntu it installs
-# the missing packages; elsewhere it says what to install.
+# Sourced by the other scripts to check their prerequisites. Installs missing packages when run as root on Debian or Ubuntu;
+# otherwise prints what to install.
 
-# need_package PACKAGE …: installs those that are missing, or says so; for what has no command to look for.
+# need_package PACKAGE …: like need, for packages that provide no command to look for.
 need_package() {
   local package missing=()
   for package in "$@"; do
@@ -11,14 +11,14 @@ need_package() {
   need "${missing[@]}"
 }
 
-# is_installed PACKAGE[:ARCHITECTURE]: without one, this machine's; dpkg alone would take any.
+# is_installed PACKAGE[:ARCHITECTURE]: defaults to this machine's architecture; dpkg alone would match any.
 is_installed() {
   local architecture=${1#*:}
   [ "$architecture" != "$1" ] || architecture=$(dpkg --print-architecture 2>/dev/null)
   dpkg-query -W -f '${db:Status-Status} ${Architecture}\n' "$1" 2>/dev/null | grep -Eqx "installed ($architecture|all)"
 }
 
-# need COMMAND=PACKAGE …: every COMMAND must be found; the PACKAGEs of those that are not are installed.
+# need COMMAND=PACKAGE …: installs the PACKAGE of each COMMAND that is not found.
 need() {
   local pair missing=()
   for pair in "$@"; do
@@ -27,7 +27,7 @@ need() {
   [ ${#missing[@]} -eq 0 ] && return 0
   if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
     echo "installing Debian packages: ${missing[*]}" >&2
-    apt-get update -q >/dev/null 2>&1 || echo "apt-get update failed; trying with the lists that are there" >&2
+    apt-get update -q >/dev/null 2>&1 || echo "apt-get update failed; trying with the existing package lists" >&2
     DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=600 install -y -q --no-install-recommends "${missing[@]}" >&2
   else
     echo "missing: ${missing[*]} (Debian's package names). Install them, or run this as root, and try again." >&2
@@ -35,7 +35,7 @@ need() {
   fi
 }
 
-# need_rust: cargo must be there, and be new enough.
+# need_rust: checks that cargo is installed and recent enough.
 need_rust() {
   [ -f "$HOME/.cargo/env" ] && . "$HOME/.cargo/env"
   if ! command -v cargo >/dev/null 2>&1; then
@@ -45,7 +45,7 @@ need_rust() {
   need_new_rust cargo 'rustup update stable'
 }
 
-# need_new_rust CARGO COMMAND: it must be new enough; COMMAND brings a newer one.
+# need_new_rust CARGO COMMAND: checks the version of CARGO, and suggests COMMAND if it is too old.
 need_new_rust() {
   local minor
   minor=$("$1" --version | sed -E 's/^cargo 1\.([0-9]+).*/\1/')
@@ -55,8 +55,8 @@ need_new_rust() {
   fi
 }
 
-# need_server PACKAGE: installs a server that the tests start themselves. Its package would start one at the usual port: a
-# policy-rc.d that says no prevents that while it is installed.
+# need_server PACKAGE: installs a server that the tests start themselves. A temporary policy-rc.d keeps the package from
+# starting it on the default port.
 need_server() {
   local policy=/usr/sbin/policy-rc.d mine=
   if [ "$(id -u)" = 0 ] && [ ! -e "$policy" ]; then
@@ -71,12 +71,12 @@ need_server() {
   return "$result"
 }
 
-# need_mosquitto: the broker for the bridges' tests. Debian keeps it in /usr/sbin.
+# need_mosquitto: the broker for the bridge tests. Debian installs it in /usr/sbin.
 need_mosquitto() {
   command -v mosquitto >/dev/null 2>&1 || [ -x /usr/sbin/mosquitto ] || need_server mosquitto
 }
 
-# need_postgres: the database for the sinks' tests. Debian keeps it in a directory for each version.
+# need_postgres: the database for the sink tests. Debian installs it in a versioned directory.
 need_postgres() {
   compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || need_server postgresql
 }

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Sourced: MQTT.js and Dapr's SDK, clients that the ways in are tested with. Sets TIDEGATE_TEST_NODE. The versions are also in
-# tests/support/node.rs.
+# Source this to install MQTT.js and the Dapr SDK, which the ingest tests use as clients. Sets TIDEGATE_TEST_NODE. Keep the
+# versions in sync with tests/support/node.rs.
 node="$PWD/.work/node"
 if ! [ -e "$node/node_modules/mqtt/package.json" ] || ! [ -e "$node/node_modules/@dapr/dapr/package.json" ]; then
   need node=nodejs npm=npm

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Sourced: a Python with Pulsar's official client, the tests' independent witness, Eclipse Paho's of MQTT, OpenTelemetry's
-# messages, schemathesis, which tries HTTP interfaces, and ClickHouse's engine. Sets TIDEGATE_TEST_PYTHON.
+# Source this to set up Python for the tests: the official Pulsar client (for independent verification), Eclipse Paho (MQTT),
+# the OpenTelemetry messages, schemathesis (HTTP API fuzzing) and the ClickHouse engine. Sets TIDEGATE_TEST_PYTHON.
 venv="$PWD/.work/python"
 if ! "$venv/bin/python" -c 'import pulsar, paho.mqtt.client, opentelemetry.proto, schemathesis, chdb' >/dev/null 2>&1; then
   if ! python3 -c 'import venv, ensurepip' >/dev/null 2>&1; then

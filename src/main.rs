@@ -1,4 +1,4 @@
-//! Parse, load, build, run, exit code.
+//! Entry point of the `tidegate` binary. The command line is implemented in `tidegate-cli`.
 
 use std::process::ExitCode;
 

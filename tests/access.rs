@@ -1,5 +1,5 @@
-//! `tidegate access`: on a broker that asks who comes in and what he may do, a gateway's role can do what a gateway has to, and no more; when it is
-//! taken away, at once.
+//! Tests `tidegate access` on a broker with authentication and authorization. A gateway's role has only the permissions
+//! it needs, and revocation takes effect immediately.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ use crate::support::tokens::{authentication, token};
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// What Pulsar's own client says of each.
+/// Returns whether Pulsar's own client is allowed each operation in `wishes`.
 fn may(broker: &Broker, role: &str, wishes: &[(&str, &str)]) -> Vec<bool> {
     let mut command = Command::new(python());
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/may.py"));
@@ -45,11 +45,11 @@ fn post(edge: &Tidegate) {
     post.send("{}").unwrap();
 }
 
-/// The last error is told also when it has passed.
+/// Checks the link state too, because `last_error` remains after recovery.
 fn is_refused(edge: &Tidegate) -> bool {
     let status = edge.get("/v1/status").unwrap_or_default();
     let link = &status["lanes"][0]["link"];
-    link["state"] != "up" && link["last_error"].as_str().is_some_and(|e| e.contains("grant it (docs/security.md)"))
+    link["state"] != "up" && link["last_error"].as_str().is_some_and(|e| e.contains("grant the missing permission"))
 }
 
 #[test]
@@ -72,17 +72,17 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
     press.wait_for("to be refused", WITHIN, is_refused);
     assert!(
         tidegate(&["access", "grant", "press-7", "--dry-run"])
-            .contains("press-7 may not yet\n  produce telemetry/telemetry\n")
+            .contains("press-7 does not yet have permission to\n  produce telemetry/telemetry\n")
     );
     assert_eq!(press.backlog(), Some(1));
-    assert!(tidegate(&["access", "grant", "press-7"]).contains("press-7 may now\n  produce telemetry/telemetry\n"));
+    assert!(tidegate(&["access", "grant", "press-7"]).contains("press-7 now has permission to\n  produce telemetry/telemetry\n"));
     let is_whole = |edge: &Tidegate| {
         let status = edge.get("/v1/status").unwrap_or_default();
         status["downlink"]["link"]["state"] == "up" && edge.backlog() == Some(0)
     };
     press.wait_for("to deliver, and to hear", WITHIN, is_whole);
     assert!(
-        tidegate(&["access", "grant", "press-7"]).contains("press-7 could already\n  produce telemetry/telemetry\n")
+        tidegate(&["access", "grant", "press-7"]).contains("press-7 already had permission to\n  produce telemetry/telemetry\n")
     );
 
     let wishes = [
@@ -103,7 +103,7 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
     other.wait_for("to be connected", WITHIN, is_whole);
     let out = tidegate(&["access", "revoke", "press-7"]);
     assert!(
-        out.contains("press-7 may no longer\n  produce telemetry/telemetry\n") && !out.contains("still may"),
+        out.contains("press-7 no longer has permission to\n  produce telemetry/telemetry\n") && !out.contains("still has"),
         "{out}"
     );
     post(&press);
@@ -112,7 +112,7 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
     post(&other);
     other.wait_for("to deliver, whatever the first may", WITHIN, is_whole);
     assert!(may(&broker, "press-7", &wishes).iter().all(|may| !may));
-    assert!(tidegate(&["access", "revoke", "press-7"]).contains("press-7 had no permission"));
+    assert!(tidegate(&["access", "revoke", "press-7"]).contains("press-7 had no permissions"));
 
     tidegate(&["access", "grant", "press-7"]);
     press.wait_for("to go on", WITHIN, is_whole);

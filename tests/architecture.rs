@@ -1,5 +1,5 @@
-//! Rules that the compiler cannot see, read from the source: which files hold no I/O, how long a file may be, where `unsafe` is. Which
-//! crate may use which is in their `Cargo.toml`; which module of a crate may use which is here.
+//! Checks source rules that the compiler cannot: pure files, file length, `unsafe` and dependencies between modules.
+//! Dependencies between crates are set in their `Cargo.toml`.
 
 #![allow(clippy::unwrap_used)] // a test
 
@@ -22,7 +22,7 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/edge/uplink", &["crate::ingest", "crate::downlink", "crate::inference", "crate::models", "crate::app"]),
 ];
 
-/// What a pure file may not contain outside its tests.
+/// Strings that a pure file must not contain outside its tests.
 const IMPURE: &[&str] = &[
     ".await",
     "std::fs",
@@ -79,7 +79,8 @@ fn dependencies_point_one_way() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Its client unpacks without a limit, and stops at odd messages: `tidegate_pulsar::wire` is in its place.
+/// The `pulsar` crate's client decompresses without a limit and stalls on malformed messages; `tidegate_pulsar::wire`
+/// replaces it.
 #[test]
 fn of_the_pulsar_crate_only_messages_are_used() {
     let mut wrong = Vec::new();

@@ -1,5 +1,6 @@
-//! What bad input gets: a clear error or a bounded wait, while a well-behaved device next to it loses nothing.
-//! The built binary, without a broker: everything waits in the outbox and is counted there.
+//! Tests that bad input gets a clear error or a bounded wait, while a well-behaved device loses nothing.
+//!
+//! Runs the binary without a broker, so events are counted in the outbox.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -36,7 +37,7 @@ fn edge(dir: &Path, extra: &str) -> Tidegate {
     edge
 }
 
-/// Posts as a client should: again while the gateway has no memory for one more body.
+/// Posts like a well-behaved client: retries while the gateway has no memory for the body.
 fn post(edge: &Tidegate, content_type: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
     let end = Instant::now() + Duration::from_secs(60);
     loop {
@@ -181,7 +182,7 @@ fn a_mistake_in_the_configuration_is_named_with_its_line() {
     }
 }
 
-/// As `${CLOUD:-}` in a compose file gives them.
+/// `${CLOUD:-}` in a compose file produces an empty variable.
 #[test]
 fn an_empty_variable_counts_as_not_set() {
     let dir = tempfile::tempdir().unwrap();
@@ -207,8 +208,8 @@ fn a_wrong_broker_address_is_said_in_status_and_events_are_kept() {
     assert_eq!(edge.terminate(Duration::from_secs(20)), Some(0));
 }
 
-/// A full disk without that directory, as after an upgrade in a long outage: the gateway must start, or it could never
-/// deliver what fills the disk. A file in its place fails in the same way.
+/// The gateway must start even if a full disk prevents creating the directory, as after an upgrade in a long outage.
+/// Otherwise it could never drain the disk. A file at the directory's path fails in the same way.
 #[test]
 fn a_gateway_starts_although_the_files_of_pushed_configuration_cannot_be_used() {
     let dir = tempfile::tempdir().unwrap();
@@ -216,5 +217,5 @@ fn a_gateway_starts_although_the_files_of_pushed_configuration_cannot_be_used() 
     std::fs::write(dir.path().join("data/downlink"), "in the way").unwrap();
     let edge = edge(dir.path(), "");
     assert_eq!(post(&edge, "application/json", &[], b"{}").status, 202);
-    assert!(edge.log_tail().contains("own file runs alone"), "{}", edge.log_tail());
+    assert!(edge.log_tail().contains("running with the local configuration"), "{}", edge.log_tail());
 }

@@ -1,4 +1,4 @@
-//! The cloud's HTTP interface while its broker cannot be reached: it answers, and says what is wrong.
+//! Tests that the cloud's HTTP API responds and reports the problem while its broker is unreachable.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -49,14 +49,14 @@ fn running_with(change: impl FnOnce(&mut CloudConfig)) -> Running {
 }
 
 impl Running {
-    /// The header with the local token.
+    /// Returns the authorization header with the local token.
     fn token(&self) -> String {
         let token = std::fs::read_to_string(self.config.models.dir.join("local.token")).unwrap();
         format!("authorization: Bearer {}\r\n", token.trim())
     }
 }
 
-/// Status, content type and body of the answer to `request`.
+/// Sends a request and returns the status, content type and body.
 fn ask(address: SocketAddr, method: &str, path: &str) -> (u16, String, String) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -68,7 +68,7 @@ fn ask(address: SocketAddr, method: &str, path: &str) -> (u16, String, String) {
     (head.split(' ').nth(1).unwrap().parse().unwrap(), kind.to_owned(), body.to_owned())
 }
 
-/// Status of the answer to a GET with these headers.
+/// Sends a GET with these headers and returns the status.
 fn ask_with(address: SocketAddr, path: &str, headers: &str) -> u16 {
     status_of(address, "GET", path, headers)
 }
@@ -90,7 +90,7 @@ fn problem(address: SocketAddr, method: &str, path: &str) -> (u16, String) {
     (status, document["detail"].as_str().unwrap().to_owned())
 }
 
-/// What is answered to `request`, up to `end` or as far as it comes.
+/// Sends `request` and reads the response up to `end` or the end of the stream.
 fn said(mut stream: impl Read + Write, request: &str, end: &str) -> String {
     stream.write_all(request.as_bytes()).unwrap();
     let (mut said, mut some) = (String::new(), [0; 1024]);
@@ -102,7 +102,7 @@ fn said(mut stream: impl Read + Write, request: &str, end: &str) -> String {
     said
 }
 
-/// More than it serves at once.
+/// Opens more idle connections than the server handles concurrently.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_connects_and_says_nothing_keeps_others_out_for_seconds_at_most() {
     let running = running();
@@ -111,7 +111,7 @@ async fn who_connects_and_says_nothing_keeps_others_out_for_seconds_at_most() {
     drop(silent);
 }
 
-/// A configuration with one viewer, whose token this is, and nobody who may look without a name.
+/// Configures one viewer with this token and disables anonymous access.
 fn with_viewer(config: &mut CloudConfig, file: &Path, token: &str) {
     let hash = Digest::of(token.as_bytes());
     std::fs::write(file, format!("wall = {{ role = \"viewer\", token = \"{hash}\" }}\n")).unwrap();
@@ -127,15 +127,15 @@ async fn a_wrong_token_waits_and_does_not_lock_out_the_right_one() {
         let headers = format!("host: localhost\r\nauthorization: Bearer {token}\r\n");
         ask_with(running.address, "/v1/status", &headers)
     };
-    // Ten may be wrong; then it waits for a second, and longer each time.
+    // Ten failures are allowed; then the delay starts at one second and grows.
     let refused: Vec<u16> = (0..40).map(|_| look("stale")).take_while(|status| *status != 429).collect();
     assert!((10..40).contains(&refused.len()) && refused.iter().all(|status| *status == 401), "{refused:?}");
-    // The wait may be over before both have asked.
+    // The delay may expire between the two requests.
     assert!((0..40).any(|_| (look("right"), look("stale")) == (200, 429)));
     assert_eq!(look("right"), 200);
 }
 
-/// Orders that are taken wait for Pulsar, so only those are given here that are not.
+/// Sends only requests that are rejected, because accepted ones would wait for Pulsar.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_role_may_more_than_it_says() {
     let dir = tempfile::tempdir().unwrap();
@@ -161,7 +161,7 @@ async fn no_role_may_more_than_it_says() {
     }
 }
 
-/// A plain reverse proxy on this machine passes on the requests of the whole world, and adds nothing that would tell.
+/// A local reverse proxy may forward remote requests without any header that marks them.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_operators_the_address_of_this_machine_changes_nothing_and_the_local_token_does() {
     let running = running();
@@ -182,7 +182,7 @@ async fn without_operators_the_address_of_this_machine_changes_nothing_and_the_l
     }
     assert!(changes > 10, "{description:#}");
     assert_eq!(from_here("GET", "/v1/status", ""), 200);
-    // The token is taken, and what was sent is not enough.
+    // The token is accepted; the request itself is invalid.
     assert_eq!(from_here("POST", "/v1/rollouts", &running.token()), 415);
     assert_eq!(from_here("POST", "/v1/keyrings", &running.token()), 415);
 }
@@ -222,7 +222,7 @@ async fn with_a_certificate_it_speaks_https_alone_and_an_operators_certificate_i
         (of_carl, "/v1/status", "200"),
         (of_carl, &*document, "404"),
         (None, "/v1/status", "401"),
-        // Of the same authority, and of nobody in the file.
+        // Issued by the same CA, but not to a listed operator.
         (Some((&*certificate, &*key)), "/v1/status", "401"),
     ] {
         let answer = ask(shown, path, "", "\r\n\r\n");
@@ -251,7 +251,7 @@ async fn a_viewer_who_is_taken_out_hears_no_more() {
     assert!(lines.filter(|line| line == ": still here").take(3).count() < 3, "he still listens");
 }
 
-/// A browser takes it for a page of ours, and lets it read.
+/// DNS rebinding: a browser treats the attacker's page as same-origin and lets it read responses.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_whose_name_was_made_to_lead_here_sees_nothing() {
     let running = running();
@@ -259,7 +259,7 @@ async fn a_page_whose_name_was_made_to_lead_here_sees_nothing() {
     for path in ["/v1/status", "/v1/audit", "/v1/stream"] {
         assert_eq!(look(path, "evil.example:8900"), 403, "{path}");
     }
-    // People here, through a tunnel, and through a proxy here that passes on its own name; a sidecar with the pod's address.
+    // Local users, a tunnel, a local proxy that forwards its own name, and a sidecar using the pod's address.
     for host in [
         "localhost:8900",
         "127.0.0.1:9000",
@@ -290,9 +290,9 @@ async fn who_asks_too_often_has_to_wait_and_neither_others_nor_listeners_do() {
     let look = |from| ask(from, "/v1/status", "\r\n\r\n").0;
     let waits = |answer: String| answer.starts_with("HTTP/1.1 429") && answer.contains("retry-after: ");
     assert!((0..40).any(|_| waits(look(1))));
-    // Addresses are counted in buckets, and two may have the same.
+    // Addresses are hashed into buckets, so two may collide.
     assert!((2..12).any(|from| look(from).starts_with("HTTP/1.1 200")));
-    // More of them than there are connections for requests.
+    // Opens more subscribers than the connection limit for requests.
     let listen = |n| {
         let (heard, stream) = ask(1, "/v1/stream", "listening");
         assert!(heard.starts_with("HTTP/1.1 200"), "listener {n}: {heard:?}");
@@ -303,10 +303,10 @@ async fn who_asks_too_often_has_to_wait_and_neither_others_nor_listeners_do() {
     drop(listeners);
 }
 
-/// This machine's address in its network: whoever comes from there is not taken for somebody on this machine.
+/// Returns this machine's network address, which the server does not treat as local.
 fn address_in_network() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-    // Sends nothing: it only finds the way.
+    // Only looks up the route; no packet is sent.
     socket.connect("203.0.113.1:9").ok()?;
     Some(socket.local_addr().unwrap().ip())
 }
@@ -319,7 +319,7 @@ async fn one_address_cannot_shut_out_the_others() {
     let silent: Vec<_> = (0..560).map(|_| TcpStream::connect((address, port)).unwrap()).collect();
     let begun = Instant::now();
     assert_eq!(ask(([127, 0, 0, 1], port).into(), "GET", "/healthz").0, 200);
-    // Whoever says nothing is given up after ten.
+    // Idle connections time out after 10 s.
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     drop(silent);
 }
@@ -377,7 +377,7 @@ async fn every_refusal_is_a_problem_document_that_says_what_would_be_right() {
     expect("GET", "/v1/audit?sink=lake", 404, "files");
     expect("GET", "/v1/stream?lane=alarms", 404, "telemetry");
     expect("GET", "/v1/stream?node=%ff", 400, "UTF-8");
-    expect("GET", "/v1/stream?node=a&node=b", 400, "twice");
+    expect("GET", "/v1/stream?node=a&node=b", 400, "duplicate query parameter");
     expect("POST", "/v1/audit", 405, "GET");
     expect("DELETE", "/", 404, "/healthz");
     assert!(running.tasks.stop(Duration::from_secs(10)).await);
@@ -395,7 +395,7 @@ async fn a_listener_is_greeted_at_once_and_let_go_at_the_end() {
     assert!(lines.all(|line| !line.starts_with("data")), "the connection ends");
 }
 
-/// nginx gathers an answer before it passes it on, unless the answer says that it must not.
+/// nginx buffers a response unless a response header disables that.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proxy_is_told_to_pass_on_each_event_at_once() {
     let running = running();
@@ -414,7 +414,7 @@ async fn a_second_process_waits_for_the_directory_and_takes_over() {
         let status: Value = serde_json::from_str(&ask(address, "GET", "/v1/status").2).unwrap();
         status["lanes"][0]["standby"].as_bool().unwrap()
     };
-    // Which one is first is up to the disk.
+    // Disk timing decides which process gets the lane.
     let both = || (standby(first.address), standby(address));
     let (waits, _) = eventually("one waits", Duration::from_secs(10), both, |(a, b)| a != b).await;
     let ((one, other), left) =
@@ -429,7 +429,7 @@ fn a_taken_port_is_named_with_the_way_out() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let http = Http { listen: taken.local_addr().unwrap(), ..Http::default() };
     let error = cloud::api::bind(&http).unwrap_err().to_string();
-    assert!(error.contains(&http.listen.to_string()) && error.contains("stop that, or set http.listen"), "{error}");
+    assert!(error.contains(&http.listen.to_string()) && error.contains("tidegate), or change http.listen"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

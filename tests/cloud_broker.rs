@@ -1,4 +1,4 @@
-//! The cloud mode against a real broker and a real database: whatever ends any of them, each event is stored once.
+//! Tests the cloud against a real broker and database: each event is stored once, whichever of them crashes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,10 +23,10 @@ const BAD: &str = "t/telemetry/bad";
 const SUBSCRIPTION: &str = "tidegate-cloud";
 const OF_TABLE: &str = "tidegate-cloud-postgres";
 
-/// What was sent, and must be found.
+/// Events that were sent and must appear in the sinks.
 #[derive(Default)]
 struct Sent {
-    /// By stream: the sequences.
+    /// Sequence numbers by stream.
     events: BTreeMap<String, Vec<u64>>,
     duplicates: u64,
 }
@@ -36,7 +36,7 @@ impl Sent {
         self.events.values().map(Vec::len).sum()
     }
 
-    /// Compares files and audit with what was sent.
+    /// Checks the files and the audit against the sent events.
     fn check(&self, cloud: &Cloud, lane: &str) {
         let mut found: BTreeMap<(String, u64), u32> = BTreeMap::new();
         let mut last: BTreeMap<(String, u64), u64> = BTreeMap::new();
@@ -51,7 +51,7 @@ impl Sent {
         self.check_audit(cloud, &format!("lane={lane}"));
     }
 
-    /// Compares a table with what was sent, but for what it must not have; every row's data belongs to its key.
+    /// Checks that a table has all sent events except the `refused` ones, and that each row's data matches its key.
     fn check_table(&self, database: &Postgres, table: &str, refused: impl Fn(u64) -> bool) {
         let rows = database.sql(&format!(
             "select node || '.' || incarnation || '.' || lane, seq from {table} \
@@ -86,11 +86,11 @@ impl Sent {
     }
 }
 
-/// A listener of the live stream.
+/// A subscriber to the live stream.
 struct Listener(BufReader<Box<dyn Read>>);
 
 impl Listener {
-    /// Listens from when this returns.
+    /// Returns once the subscription is active.
     fn connect(cloud: &Cloud, path: &str) -> Self {
         let body = ureq::get(format!("{}{path}", cloud.url())).call().unwrap().into_body();
         let mut listener = Self(BufReader::new(Box::new(body.into_reader())));
@@ -100,7 +100,7 @@ impl Listener {
         listener
     }
 
-    /// Sequences of the next `count` events.
+    /// Returns the sequence numbers of the next `count` events.
     fn events(self, count: usize) -> Vec<u64> {
         let lines = self.0.lines().map(Result::unwrap);
         let events = lines.filter_map(|line| line.strip_prefix("data: ").map(str::to_owned));
@@ -109,7 +109,7 @@ impl Listener {
     }
 }
 
-/// Sends sequences `from..to` of three streams, without every 997th, every 50th twice.
+/// Sends sequence numbers `from..to` of three streams, skipping every 997th and duplicating every 50th.
 async fn send(gateway: &mut Gateway, lane: &str, from: u64, to: u64, sent: &mut Sent) {
     for seq in from..to {
         for node in ["press-1", "press-2", "oven"] {
@@ -118,7 +118,7 @@ async fn send(gateway: &mut Gateway, lane: &str, from: u64, to: u64, sent: &mut 
                 continue;
             }
             gateway.send(&stream, seq).await;
-            // Twice in a row, and once more much later: as a producer that the broker forgot would.
+            // Duplicates come immediately and much later, as from a producer that the broker has forgotten.
             for again in [seq % 50 == 0, seq > 800 && seq % 50 == 25] {
                 if again {
                     let earlier = if seq % 50 == 0 { seq } else { seq - 800 };
@@ -135,7 +135,7 @@ async fn send(gateway: &mut Gateway, lane: &str, from: u64, to: u64, sent: &mut 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_event_is_in_files_and_table_once_across_kill_nine_of_cloud_broker_and_database() {
     let (broker, mut database) = (Broker::start(), Postgres::start());
-    // Many are set up so: whoever does not ask for more is told of commits that a crash undoes.
+    // A common setting: unless a client overrides it, a crash can undo acknowledged commits.
     database.sql("alter database tidegate set synchronous_commit = off");
     broker.create_namespace("t/telemetry");
     broker.create_partitioned_topic(TELEMETRY, PARTITIONS);
@@ -149,7 +149,7 @@ async fn each_event_is_in_files_and_table_once_across_kill_nine_of_cloud_broker_
     for round in 0..6 {
         let from = round * 1000 + 1;
         send(&mut gateway, "telemetry", from, from + 1000, &mut sent).await;
-        // Not when all of it is stored, but in the midst of it.
+        // Inject the fault while events are still being stored.
         let some = sent.count() - 1500;
         cloud.wait_for("/v1/audit", |audit| audit["totals"]["delivered"].as_u64().unwrap_or(0) > some as u64);
         match round {
@@ -214,7 +214,7 @@ fn the_command_names_what_is_missing(cloud: &Cloud) {
     assert_eq!((code, out.contains("997,1994,2991,3988,…")), (1, true), "{out}");
 }
 
-/// JSON may have a zero in a text, PostgreSQL's may not.
+/// JSON strings may contain NUL; PostgreSQL strings may not.
 async fn a_value_that_no_table_holds(gateway: &mut Gateway, cloud: &mut Cloud, database: &Postgres) {
     let zero = Message { payload: br#"{"a":"\u0000"}"#.to_vec(), ..Message::default() };
     gateway.message(0, zero).await;
@@ -224,7 +224,7 @@ async fn a_value_that_no_table_holds(gateway: &mut Gateway, cloud: &mut Cloud, d
     assert!(aside.starts_with(r#"{"a":"\u0000"}|unsupported Unicode escape"#), "{aside}");
 }
 
-/// It begins with the first event; over TLS.
+/// A sink added later starts at the first event. It connects over TLS.
 fn a_sink_that_comes_later_and_alone(broker: &Broker, database: &Postgres, sent: &Sent) {
     let dir = tempfile::tempdir().unwrap();
     let sink = database.sink_with_tls() + "table = \"later\"\n";
@@ -277,7 +277,7 @@ async fn a_lane_that_cannot_store_acknowledges_nothing_says_so_and_disturbs_no_o
     let dir = tempfile::tempdir().unwrap();
     let mut cloud = Cloud::start(&broker, "t", &["good", "bad"], dir.path());
 
-    // The topic of a lane is not there yet: told, and found when it comes.
+    // A missing lane topic is reported, and picked up once it exists.
     let lane = |value: &serde_json::Value, name: &str| {
         value["lanes"].as_array().unwrap().iter().find(|lane| lane["lane"] == name).unwrap().clone()
     };
@@ -289,7 +289,7 @@ async fn a_lane_that_cannot_store_acknowledges_nothing_says_so_and_disturbs_no_o
     broker.create_partitioned_topic(BAD, PARTITIONS);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
 
-    // A directory in the place of the file that a commit writes: every commit fails.
+    // A directory at the path of the state file makes every commit fail.
     fs::create_dir(cloud.events.join("bad/state.new")).unwrap();
     let (mut bad, mut good) = (Sent::default(), Sent::default());
     let listener = Listener::connect(&cloud, "/v1/stream?lane=good&node=oven&device=dev-1&type=reading");
@@ -315,7 +315,7 @@ async fn a_lane_that_cannot_store_acknowledges_nothing_says_so_and_disturbs_no_o
     bad.check(&cloud, "bad");
     good.check(&cloud, "good");
 
-    // An event of another producer is stored with what it has.
+    // An event from a foreign producer is stored with whatever attributes it has.
     let foreign = Message { payload: b"hello".to_vec(), ..Message::default() };
     let mut gateway = Gateway::connect(&broker, "t", "good").await;
     gateway.message(0, foreign).await;
@@ -326,10 +326,10 @@ async fn a_lane_that_cannot_store_acknowledges_nothing_says_so_and_disturbs_no_o
     assert_eq!(broker.backlog(GOOD, SUBSCRIPTION) + broker.backlog(BAD, SUBSCRIPTION), 0);
 }
 
-/// A gateway with the smallest budget there is.
+/// A gateway with the minimum disk budget.
 struct Small {
     edge: Tidegate,
-    /// Events that it has answered with 202.
+    /// Number of events answered with 202.
     accepted: u64,
 }
 
@@ -348,7 +348,7 @@ impl Small {
         Self { edge, accepted: 0 }
     }
 
-    /// Posts 26 MB, for which there is no room. In the middle of it the process is killed.
+    /// Posts 26 MB, more than the budget, and kills the process halfway.
     fn fill(&mut self) {
         let mut taken = 0;
         for post in 0..130 {
@@ -366,7 +366,7 @@ impl Small {
         assert_eq!((taken < 130, lane["lost"] == json!({})), (refuses, refuses), "{taken} taken: {lane:#}");
     }
 
-    /// Posts 200 KB of events of ten devices; whether they were taken.
+    /// Posts 200 KB of events from ten devices and returns whether they were accepted.
     fn post(&mut self) -> bool {
         let line = |n: u64| {
             format!(
@@ -405,7 +405,7 @@ async fn what_full_gateways_gave_up_is_reported_and_the_account_is_exact() {
     let mut cloud = Cloud::start(&broker, "t", &["telemetry"], dir.path());
     let accepted: u64 = gateways.iter().map(|gateway| gateway.accepted).sum();
     let audit = cloud.wait_for("/v1/audit", |audit| {
-        // There are none as long as the account was not read.
+        // Totals are absent until the checkpoint is loaded.
         let total = |of: &str| audit["totals"][of].as_u64();
         let known = total("delivered").zip(total("reported_lost"));
         known.is_some_and(|(delivered, lost)| delivered + lost == accepted) && total("missing") == Some(0)
@@ -421,7 +421,7 @@ async fn what_full_gateways_gave_up_is_reported_and_the_account_is_exact() {
         assert_eq!(number("acknowledged"), gateway.accepted, "{stream:#}");
         assert_eq!(number("delivered") + number("reported_lost"), gateway.accepted, "{stream:#}");
         assert_eq!(number("delivered"), delivered[node].len() as u64, "{stream:#}");
-        // What is left of the oldest third: all of it, nothing, or some.
+        // Depending on the policy, all, none or some of the oldest third remains.
         let old = delivered[node].iter().filter(|seq| **seq <= gateway.accepted / 3).count() as u64;
         let reasons: Vec<&str> = stream["lost"].as_object().unwrap().keys().map(String::as_str).collect();
         match node {
@@ -458,7 +458,7 @@ async fn a_broker_with_tls_is_trusted_by_its_own_authority_and_by_no_other() {
     cloud.stop();
 }
 
-/// As after a disaster (docs/operations.md): the account is kept, and Pulsar counts from the beginning again.
+/// Disaster recovery (docs/operations.md): the checkpoint survives, but Pulsar's positions start over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_is_read_from_its_beginning() {
     const EVENTS: u64 = 400;
@@ -473,10 +473,10 @@ async fn a_new_cluster_is_read_from_its_beginning() {
         let mut gateway = Gateway::connect(broker, "t", "telemetry").await;
         for seq in sent + 1..=sent + EVENTS {
             gateway.send("press-1.00ff00ff00ff00ff.telemetry", seq).await;
-            // What belongs to no gateway can be told by its place alone.
+            // A foreign message is identified only by its position.
             let foreign = Message { payload: b"{}".into(), ..Message::default() };
             gateway.message((seq % u64::from(PARTITIONS)) as u32, foreign).await;
-            // Each time it is loaded a topic gets the cluster's next number for what it writes.
+            // Each reload gives the topic the cluster's next ledger ID.
             if sent == 0 && seq % 40 == 0 {
                 gateway.flush().await;
                 (0..PARTITIONS).for_each(|n| broker.unload(&format!("{TELEMETRY}-partition-{n}")));

@@ -1,4 +1,5 @@
-//! Completed files go to a bucket: whatever ends the cloud or the server, each event is there once, and nothing stays behind.
+//! Tests uploads to a bucket: each event arrives once and no file is left behind, even if the cloud or the server
+//! crashes.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -19,7 +20,7 @@ async fn each_event_is_in_the_bucket_once_across_kill_nine_of_cloud_and_server()
     broker.create_namespace("bucket/telemetry");
     broker.create_partitioned_topic("bucket/telemetry/telemetry", PARTITIONS);
     let dir = tempfile::tempdir().unwrap();
-    // More keys of its sink.
+    // Additional configuration keys for the sink.
     let keys = format!("rotate_after = \"2s\"\n{}", server.keys());
     let mut cloud = Cloud::start_with(&broker, "bucket", &["telemetry"], dir.path(), &keys);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
@@ -30,7 +31,7 @@ async fn each_event_is_in_the_bucket_once_across_kill_nine_of_cloud_and_server()
         }
         gateway.flush().await;
         if round % 2 == 0 {
-            // The lane goes on without the bucket, and says what is wrong.
+            // The lane continues without the bucket and reports the problem.
             server.kill9();
             cloud.wait_for("/v1/status", |status| status["lanes"][0]["problems"]["bucket"].is_object());
             assert_eq!(cloud.get("/v1/status").unwrap()["ready"], true);
@@ -41,7 +42,7 @@ async fn each_event_is_in_the_bucket_once_across_kill_nine_of_cloud_and_server()
         }
     }
     cloud.wait_delivered((ROUNDS * EVENTS) as usize);
-    // A file may be renamed while they are read.
+    // A file may be renamed while the directory is read.
     let left = || (read_events(&cloud.events).map_or(usize::MAX, |left| left.len()), cloud.get("/v1/status"));
     eventually("everything to be in the bucket", Duration::from_secs(60), left, |(left, _)| *left == 0).await;
     cloud.stop();

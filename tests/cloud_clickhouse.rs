@@ -1,4 +1,4 @@
-//! ClickHouse as a sink: whatever ends the cloud or the server, each event is there once.
+//! Tests the ClickHouse sink: each event is stored once, even if the cloud or the server crashes.
 
 use crate::support::broker::Broker;
 use crate::support::clickhouse::ClickHouse;
@@ -16,7 +16,7 @@ async fn send(gateway: &mut Gateway, seqs: std::ops::Range<u64>) {
     gateway.flush().await;
 }
 
-/// The sum of a counter of the cloud's over its lanes.
+/// Sums a cloud counter over all lanes.
 fn counted(cloud: &Cloud, name: &str) -> f64 {
     let text = ureq::get(format!("{}/metrics", cloud.url())).call().unwrap().body_mut().read_to_string().unwrap();
     let lines = text.lines().filter(|line| line.starts_with(&format!("{name}{{")));
@@ -72,7 +72,7 @@ async fn each_event_is_in_clickhouse_once_across_kill_nine_of_cloud_and_server()
     }
     database.sql("alter table events add constraint no_seventh check seq < 6000 or seq % 100 != 7");
     send(&mut gateway, 6001..6201).await;
-    // Halves of a character, which JSON allows and no text can hold.
+    // Unpaired surrogates, which JSON allows but UTF-8 cannot represent.
     for (seq, data) in [(1, r#""\ud83d""#), (2, r#""\ud83e!""#), (3, r#"{"n":1e400}"#)] {
         gateway.send_data("odd.00ff00ff00ff00ff.telemetry", seq, data).await;
     }
@@ -84,7 +84,7 @@ async fn each_event_is_in_clickhouse_once_across_kill_nine_of_cloud_and_server()
         "{audit:#}"
     );
 
-    // The event's data are those of its key.
+    // Each row's data matches its key.
     let whole = "select count(), uniqExact(node, seq), sum(JSONExtractFloat(data, 'n') = seq), uniqExact(device) from events final";
     assert_eq!(database.sql(whole), "18595\t18595\t18594\t1");
     let aside = "select count(), countIf(reason like '%no_seventh%') from events_rejected final";

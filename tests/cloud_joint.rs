@@ -1,6 +1,7 @@
-//! A subscription changes hands while a batch is still on its way to the consumer before. Pulsar then begins with later messages than those
-//! that are due (src/cloud/joint.rs): none of the events between may be lost, or stored behind later ones. And whatever else lies in a topic holds up
-//! none of them.
+//! Tests a consumer failover while a batch is still in flight to the previous consumer.
+//!
+//! Pulsar then skips messages (see `ContiguityTracker`). The skipped events must not be lost or stored out of order,
+//! and foreign messages in the topic must not block them.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,14 +18,14 @@ use tidegate_pulsar::wire::requests;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
-/// Events of a round, all in one partition; together more than the socket of a consumer that does not read.
+/// Events per round, all in one partition. Together they overflow the socket buffer of a stalled consumer.
 const EVENTS: u64 = 40 * BATCH;
 const BYTES: usize = 20_000;
 
-/// The broker does it in about every second round.
+/// The broker skips messages in about every second round.
 const ROUNDS: usize = 12;
 
-/// The consumer before: it wants all there is, and reads no more than the first of it.
+/// Connects a consumer that requests all messages and stops reading after the first bytes.
 async fn stalled(broker: &Broker, topic: &str) -> Box<dyn Io> {
     let mut connection = connect(broker).await;
     let subscribe = |request_id| {
@@ -44,7 +45,7 @@ async fn stalled(broker: &Broker, topic: &str) -> Box<dyn Io> {
     assert!(answer.success.is_some(), "{answer:?}");
     connection.send(&requests::flow(1, u32::MAX / 2)).await.unwrap();
     let (mut io, ..) = connection.into_parts();
-    // The broker waits for a second before it sends anything to a new one.
+    // The broker waits one second before it sends anything to a new consumer.
     let mut begun = [0; BYTES];
     timeout(Duration::from_secs(60), io.read_exact(&mut begun)).await.unwrap().unwrap();
     io
@@ -60,7 +61,7 @@ async fn send(gateway: &mut Gateway, stream: &str) {
     gateway.flush().await;
 }
 
-/// One round; whether the broker has passed something over.
+/// Runs one round and returns whether the broker skipped messages.
 async fn takes_over(broker: &Broker, tenant: &str) -> bool {
     let (lane, topic) = (format!("{tenant}/telemetry/telemetry"), format!("persistent://{tenant}/telemetry/telemetry"));
     broker.create_namespace(&format!("{tenant}/telemetry"));
@@ -74,7 +75,7 @@ async fn takes_over(broker: &Broker, tenant: &str) -> bool {
         consumer["consumerName"] != "stalled" && consumer["availablePermits"].as_i64() > Some(0)
     })
     .await;
-    // Its batch is written now, and the next one goes to the cloud.
+    // Reading lets the broker finish this batch; the next one goes to the cloud.
     let reads = tokio::spawn(async move {
         let mut buffer = vec![0; 1 << 20];
         while before.read(&mut buffer).await.is_ok_and(|size| size > 0) {}
@@ -87,10 +88,10 @@ async fn takes_over(broker: &Broker, tenant: &str) -> bool {
     let stored: Vec<u64> = cloud.stored("telemetry").into_iter().map(|((_, seq), _)| seq).collect();
     assert!(stored.iter().copied().eq(1..=EVENTS), "{} events, or in another order", stored.len());
     reads.abort();
-    cloud.log().contains("Pulsar had passed over messages before this one")
+    cloud.log().contains("recovered messages that Pulsar had skipped before this entry")
 }
 
-/// Waits until the broker says this of any consumer.
+/// Waits until the broker's statistics for any consumer satisfy `wanted`.
 async fn until(broker: &Broker, lane: &str, wanted: impl Fn(&serde_json::Value) -> bool) {
     let begun = Instant::now();
     loop {
@@ -116,7 +117,7 @@ async fn what_the_broker_passes_over_when_a_subscription_changes_hands_is_stored
     panic!("the broker has passed nothing over in {ROUNDS} rounds: this test shows nothing");
 }
 
-/// Sends a message whose key is in Latin-1, as clients do that do not look at what a string holds.
+/// Sends a message with a Latin-1 key, like clients that do not validate strings.
 async fn send_latin_1(broker: &Broker, topic: &str) {
     let mut producer = Raw::open(broker, topic).await;
     // Field 6, the key, of 4 bytes.
@@ -151,14 +152,15 @@ async fn a_message_whose_key_is_not_utf_8_is_passed_over_alone_and_holds_up_noth
     assert_eq!(broker.backlog("latin/telemetry/telemetry", "tidegate-cloud"), 0);
 }
 
-/// Sends what brokers store, cannot read and pass over.
+/// Sends a message that brokers store, but cannot parse and therefore skip.
 async fn send_unreadable(broker: &Broker, topic: &str) {
     let mut producer = Raw::open(broker, topic).await;
     producer.send(Checksum::Right, b"\xff\xff", b"x").await;
     producer.finish().await;
 }
 
-/// While it is the last one, a broker does not say where a topic ends, nor what is acknowledged.
+/// While an unreadable message is the last one, the broker reports neither the topic's end nor the acknowledged
+/// position.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_is_stored_although_nobody_can_read_what_was_written_right_behind_it() {
     let broker = Broker::shared();
@@ -179,7 +181,7 @@ async fn an_event_is_stored_although_nobody_can_read_what_was_written_right_behi
     gateway.send("oven.00ff00ff00ff00ff.telemetry", 12).await;
     gateway.flush().await;
     send_unreadable(&broker, &format!("persistent://{topic}")).await;
-    // All of it comes again, as after a crash before anything was acknowledged.
+    // Redeliver everything, as after a crash before any acknowledgment.
     broker.admin("POST", &format!("persistent/{topic}/subscription/tidegate-cloud/resetcursor/0"), "");
     cloud.restart();
     cloud.wait_delivered(3);
@@ -187,7 +189,7 @@ async fn an_event_is_stored_although_nobody_can_read_what_was_written_right_behi
     assert_eq!(cloud.stored("telemetry").len(), 3);
 }
 
-/// Each process has a directory of its own: only Pulsar knows what the other one has stored.
+/// Each process has its own directory, so only Pulsar knows what the other one has stored.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_takes_over_stores_nothing_again_although_nobody_can_read_the_last_message() {
     let broker = Broker::shared();

@@ -1,5 +1,5 @@
-//! Two cloud processes and one database, while processes, database and broker are killed: each event that a gateway accepted is there
-//! once, by the database's own count.
+//! Tests two cloud processes with one database while processes, database and broker are killed. Each accepted event
+//! must be in the database once.
 //!
 //! `TIDEGATE_TEST_PAIR_EVENTS=5000000 deploy/test.sh two_processes_store_each_event_once` is the long version.
 
@@ -24,10 +24,10 @@ const EVENTS_IN_CI: u64 = 200_000;
 /// Events in one request.
 const BATCH: u64 = 1000;
 
-/// The longest that nobody may store a lane after the one who did was killed. The machine is busy with all the others.
+/// Maximum time for the standby to take over a lane after a kill. Allows for load from other tests.
 const TAKEOVER_MAX: Duration = Duration::from_secs(20);
 
-/// Whether it waits for the other one; `None`: it does not answer yet.
+/// Returns whether the process is the standby, or `None` if it does not respond yet.
 fn stands_by(cloud: &Cloud) -> Option<bool> {
     cloud.get("/v1/status")?["lanes"][0]["standby"].as_bool()
 }
@@ -36,12 +36,11 @@ fn stands_by(cloud: &Cloud) -> Option<bool> {
 struct Pair([Cloud; 2]);
 
 impl Pair {
-    /// [`stands_by`] of both.
     fn standby(&self) -> [Option<bool>; 2] {
         self.0.each_ref().map(stands_by)
     }
 
-    /// The one that stores, once the other one waits.
+    /// Waits until one process is the standby and returns the index of the other.
     fn storing(&self) -> usize {
         let begun = Instant::now();
         loop {
@@ -54,7 +53,7 @@ impl Pair {
         }
     }
 
-    /// Kills the one that stores, waits until the other one does, and starts it again. How long that took.
+    /// Kills the active process, waits for the takeover and restarts it. Returns the takeover time.
     fn take_over(&mut self) -> Duration {
         let storing = self.storing();
         self.0[storing].kill9();
@@ -68,8 +67,8 @@ impl Pair {
         took
     }
 
-    /// The one that stores stands still, as a virtual machine that is moved does, and the database gives it up. When it goes on, the
-    /// other one has its place, and the broker is still sending to both.
+    /// Freezes the active process, as a VM migration does, until the database drops it. When it resumes, the standby
+    /// has taken over and the broker is still sending to both.
     fn freeze(&self, database: &Postgres) {
         let storing = self.storing();
         self.0[storing].signal("STOP");
@@ -85,7 +84,7 @@ impl Pair {
     }
 }
 
-/// Sends events `from..to` to the gateway, each until it is accepted.
+/// Posts events to the gateway, retrying until each is accepted.
 fn post(url: &str, events: u64, next: &AtomicU64) {
     let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
     loop {
@@ -129,7 +128,7 @@ fn two_processes_store_each_event_once_whatever_is_killed() {
     let (mut kills, mut slowest) = (0, Duration::ZERO);
     std::thread::scope(|scope| {
         let posts = [(); 2].map(|()| scope.spawn(|| post(&url, events, &next)));
-        // Every kind of fault once, then as chance has it for as long as there is something to store.
+        // Every kind of fault once, then random faults while events remain.
         for fault in 0.. {
             match if fault < 5 { fault } else { random.below(12) } {
                 1 => {
@@ -165,7 +164,7 @@ fn two_processes_store_each_event_once_whatever_is_killed() {
     let whole = "select count(*), count(distinct (data->>'n')::bigint), min(seq), max(seq) from events";
     assert_eq!(database.sql(whole), format!("{events}|{events}|1|{events}"));
     assert_eq!(database.sql("select count(*) from events_rejected"), "0");
-    // Both tell the same: who does not store reads what the other one has kept.
+    // Both report the same audit: the standby reads the active process's checkpoint.
     for cloud in &mut pair.0 {
         let audit = cloud.wait_delivered(usize::try_from(events).unwrap());
         let totals = &audit["totals"];
@@ -175,7 +174,7 @@ fn two_processes_store_each_event_once_whatever_is_killed() {
     }
 }
 
-/// Two processes that keep files in one directory; each with the address of Pulsar and the lane that it is given.
+/// Starts a process for `service` and `lane` whose file sink uses the shared directory.
 fn sharing(dir: &Path, name: &str, service: &str, lane: &str) -> Cloud {
     let own = dir.join(name);
     std::fs::create_dir(&own).unwrap();
@@ -201,7 +200,7 @@ async fn who_cannot_reach_pulsar_lets_another_process_store_and_lanes_can_be_div
     cut_off.wait_for("/v1/status", |status| !status["lanes"][0]["problems"]["topic"].is_null());
     let mut well = sharing(dir.path(), "well", &broker.service_url(), "telemetry");
     well.wait_for("/v1/status", |status| status["lanes"][0]["standby"] == true);
-    // Of another lane in the same directory nobody has to wait for.
+    // Another lane in the same directory does not have to wait.
     let mut other = sharing(dir.path(), "other", &broker.service_url(), "alarms");
     other.wait_delivered(100);
     let begun = Instant::now();

@@ -1,5 +1,5 @@
-//! Of two clusters that replicate to each other the first is lost for good, with events that it has confirmed and nobody else has: every event that
-//! the gateway acknowledged is in the database once.
+//! Tests the permanent loss of one of two replicating clusters while it holds confirmed, unreplicated events. Every
+//! acknowledged event must be in the database once.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Two clusters that replicate to each other, of which the first is lost again and again in every way there is, while devices post and the gateway
-//! is killed: a cloud at the second stores every acknowledged event once.
+//! Tests repeated failures of the first of two replicating clusters while devices post and the gateway is killed. A
+//! cloud at the second cluster must store every acknowledged event once.
 //!
 //! `TIDEGATE_TEST_FAIL_OVERS=30 deploy/test.sh the_first_cluster_comes_and_goes` is the long version.
 
@@ -19,22 +19,22 @@ use crate::support::wait_for_count;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
-/// Of both clusters' topics; the cloud's configuration has as many.
+/// Partition count of both clusters' topics; matches the cloud's configuration.
 const PARTITIONS: u32 = crate::support::gateway::PARTITIONS;
 
-/// Until events arrive at another cluster: 2 s, and up to 10 s before a silent connection is known to be dead.
+/// Timeout for a failover, which takes 2 s plus up to 10 s to detect a silent connection.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
 
-/// How a cluster is lost.
+/// A way in which a cluster fails.
 #[derive(Clone, Copy, Debug)]
 enum Loss {
-    /// Nobody is let through.
+    /// Connections are refused.
     Closed,
     /// Its broker is killed.
     Killed,
-    /// Nothing that is sent arrives, and no connection ends.
+    /// Traffic is dropped, but connections stay open.
     Silent,
-    /// Its broker stands still.
+    /// The broker process is frozen.
     Still,
 }
 
@@ -64,12 +64,12 @@ fn signal(broker: &Broker, name: &str) {
     assert!(Command::new("kill").args([&format!("-{name}"), &broker.pid().to_string()]).status().unwrap().success());
 }
 
-/// Data whose text is the same after it was read and written again, as the cloud does.
+/// Returns a payload that is unchanged when the cloud parses and serializes it.
 fn counted(_: usize, n: u64) -> Vec<u8> {
     format!("{{\"n\":{n}}}").into_bytes()
 }
 
-/// Waits until more events have arrived, at `cluster`. How long it took.
+/// Waits until `cluster` confirms more events and returns the elapsed time.
 fn arrives_at(edge: &mut Tidegate, cluster: &str) -> Duration {
     let confirmed = |edge: &Tidegate| {
         let lane = edge.get("/v1/status")?["lanes"][0].take();
@@ -87,7 +87,7 @@ fn the_first_cluster_comes_and_goes_and_each_event_is_stored_once() {
     let rounds = crate::support::setting("TIDEGATE_TEST_FAIL_OVERS", 2);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
-    // What the second sends to the first comes through its proxy as well.
+    // Replication from the second cluster also goes through the first one's proxy.
     let (east, west) = (Broker::start_with(Options { proxied: true, ..Options::default() }), Broker::start());
     system::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], PARTITIONS);
     let mut cloud = Cloud::start(&west, "tidegate", &["telemetry"], &dir.path().join("cloud"));
@@ -112,7 +112,7 @@ fn the_first_cluster_comes_and_goes_and_each_event_is_stored_once() {
         loss.begin(&east);
         let over = arrives_at(&mut edge, "west");
         if random.below(2) == 0 {
-            // It begins with the first again, which is still away.
+            // After a restart the gateway tries the first cluster, which is still down.
             edge.kill9();
             edge.restart();
             edge.wait_ready(Duration::from_secs(30));
@@ -137,7 +137,7 @@ fn the_first_cluster_comes_and_goes_and_each_event_is_stored_once() {
     });
     let verdict = judge(&ledger, stored);
     println!("{rounds} fail-overs, {verdict:?}; removed as duplicates: {}", audit["totals"]["duplicates_removed"]);
-    // Between clusters there is no order: what comes by replication comes later.
+    // Order is not checked: replicated events arrive later than direct ones.
     let wrong = verdict.missing + verdict.duplicates + verdict.altered;
     assert_eq!(wrong, 0, "seed {}: {verdict:#?}\n{}", random.seed(), edge.log_tail());
     assert!(verdict.acknowledged > rounds * 400, "too little load to mean anything: {verdict:?}");

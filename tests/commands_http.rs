@@ -1,5 +1,5 @@
-//! Commands and configurations for devices over HTTP, with the real binary: what was answered with 201 survives kill -9,
-//! and a result is at Pulsar before the command is over.
+//! Tests device commands and configurations over HTTP with the real binary. Anything answered with 201 survives kill
+//! -9, and a result reaches Pulsar before its command finishes.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -49,7 +49,7 @@ fn call(edge: &Tidegate, method: &str, path: &str, headers: &[(&str, &str)], bod
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    // Everything else is a device's, which needs no token.
+    // All other routes are for devices and need no token.
     if method != "GET" && !path.ends_with("/result") {
         request = request.header("authorization", edge.bearer());
     }
@@ -72,7 +72,7 @@ fn send(edge: &Tidegate, device: &str, command: &Value) -> Reply {
     call(edge, "POST", &format!("/v1/devices/{device}/commands"), &json, &command.to_string())
 }
 
-/// The ids that a poll finds.
+/// Polls for commands and returns their IDs.
 fn poll(edge: &Tidegate, device: &str, query: &str) -> Vec<String> {
     let reply = get(edge, &format!("/v1/devices/{device}/commands?{query}"));
     assert_eq!(reply.status, 200, "{}", reply.body);
@@ -97,7 +97,7 @@ async fn a_command_survives_kill_nine_and_its_result_is_at_pulsar_before_it_is_o
             edge.wait_ready(SOON);
         }
     }
-    // The device comes, and answers in its own time.
+    // The device connects later and answers.
     let waiting = poll(&edge, "press-7", "wait=30s");
     assert_eq!(waiting, (0..20).map(|n| format!("c{n}")).collect::<Vec<_>>(), "all of them, in order");
     for id in &waiting {
@@ -127,7 +127,7 @@ async fn a_command_survives_kill_nine_and_its_result_is_at_pulsar_before_it_is_o
     }
 }
 
-/// A proxy on the gateway lets everybody come from 127.0.0.1.
+/// Behind a local proxy, every client appears to come from 127.0.0.1.
 #[test]
 fn to_be_on_this_machine_sends_events_and_answers_and_no_commands() {
     let dir = tempfile::tempdir().unwrap();
@@ -247,7 +247,7 @@ fn an_unanswered_command_expires_and_a_cancelled_one_ends_and_both_are_reported(
     assert_eq!(over.json()["state"], "expired");
     assert_eq!(poll(&edge, "d", "wait=0s"), [""; 0]);
     edge.wait_for("to report both", SOON, |e| e.backlog() == Some(2));
-    // The device did it nevertheless: that counts, and goes upstream.
+    // A late result still counts and is sent upstream.
     assert_eq!(call(&edge, "POST", "/v1/devices/d/commands/short/result", &[], "").status, 200);
     edge.wait_for("to report the late answer", SOON, |e| e.backlog() == Some(3));
     let metrics = get(&edge, "/metrics").body;
@@ -283,7 +283,7 @@ impl Stream {
         line.trim_end().to_owned()
     }
 
-    /// The next command: its id as the event says it, and its JSON.
+    /// Returns the event ID and JSON of the next command.
     fn next(&mut self) -> (String, Value) {
         let mut id = None;
         loop {
@@ -318,7 +318,7 @@ fn a_stream_goes_on_after_what_was_seen_and_outlives_the_time_for_a_head() {
     assert_eq!(send(&edge, "d", &json!({ "id": "b", "name": "n" })).status, 201);
     assert_eq!(stream.next().0, "b");
     drop(stream);
-    // The gateway restarts while the device is away; what it saw and did not answer still waits, what is new comes.
+    // After a restart, the device gets both unanswered and new commands.
     edge.kill9();
     edge.restart();
     edge.wait_ready(SOON);
@@ -330,7 +330,7 @@ fn a_stream_goes_on_after_what_was_seen_and_outlives_the_time_for_a_head() {
     let mut stream = Stream::open(&edge, "d", Some("never-heard-of"));
     assert_eq!(stream.next().0, "a", "what is not known is not trusted");
     assert_eq!(poll(&edge, "d", "wait=0s&after=b"), ["c"]);
-    // Listening does not hold up the end.
+    // An open stream does not delay shutdown.
     let begun = Instant::now();
     assert_eq!(edge.terminate(SOON), Some(0));
     assert!(begun.elapsed() < Duration::from_secs(5), "took {:?}", begun.elapsed());
@@ -414,7 +414,7 @@ fn a_configuration_that_changed_since_it_was_seen_is_not_overwritten() {
     put("if-none-match", "*", "rate = 2").problem(412, "precondition-failed");
     let seen = first.headers["etag"].to_str().unwrap();
     assert_eq!(put("if-match", seen, "rate = 3").status, 200);
-    // Somebody else has seen the first one as well.
+    // A second writer uses the stale ETag.
     put("if-match", seen, "rate = 4").problem(412, "precondition-failed");
     call(&edge, "DELETE", path, &[("if-match", seen)], "").problem(412, "precondition-failed");
     assert_eq!(get(&edge, path).body, "rate = 3");
@@ -422,7 +422,7 @@ fn a_configuration_that_changed_since_it_was_seen_is_not_overwritten() {
     call(&edge, "DELETE", path, &[("if-match", "*")], "").problem(404, "not-found");
 }
 
-/// Most bytes that a listening device may cost; measured: see the printed figure.
+/// Memory limit per listening device, in bytes. The test prints the measured value.
 const BYTES_PER_STREAM_MAX: u64 = 40 << 10;
 
 #[test]
@@ -450,7 +450,7 @@ fn a_thousand_devices_listen_and_each_gets_its_own_command() {
     println!("{DEVICES} commands sent one after the other and received: {:?}", begun.elapsed());
     let metrics = get(&edge, "/metrics").body;
     let open = metrics.lines().find_map(|l| l.strip_prefix("tidegate_http_listeners_open ")).unwrap();
-    // That the first one has gone is noticed with its next heartbeat.
+    // The first stream's disconnect is only noticed at its next heartbeat.
     assert!(["1000", "1001"].contains(&open), "{open}");
     assert!(each < BYTES_PER_STREAM_MAX, "{each} bytes for each stream");
     assert!(idle < 30, "{idle} ticks of CPU in 3 s without anything to do");
@@ -506,10 +506,10 @@ fn the_command_line_sends_lists_and_cancels() {
         answering.join().unwrap();
     });
     let (code, _, err) = tidegate(&["command", "send", "d", "open", "--wait", "100ms"]);
-    assert!(code == 75 && err.contains("still waits"), "{code} {err}");
+    assert!(code == 75 && err.contains("is still queued"), "{code} {err}");
     assert_eq!(tidegate(&["command", "cancel", "d", id]).0, 0);
     let (code, _, err) = tidegate(&["command", "cancel", "d", id]);
-    assert!(code == 64 && err.contains("over"), "{code} {err}");
+    assert!(code == 64 && err.contains("already finished"), "{code} {err}");
     let (code, _, err) = tidegate(&["command", "send", "d", "open", "--data", "{"]);
     assert!(code == 64 && err.contains("--data"), "{code} {err}");
     let (code, _, err) = run(Path::new(BINARY), &["command", "list", "d", "--url", "http://127.0.0.1:1"]);

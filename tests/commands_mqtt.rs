@@ -1,5 +1,5 @@
-//! Commands and configurations for devices that speak MQTT, with the real binary: retained until they are answered, also
-//! across kill -9, and answered by a message.
+//! Tests device commands and configurations over MQTT with the real binary. Commands are retained until a device
+//! publishes a result, also across kill -9.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -49,7 +49,7 @@ impl Edge {
     }
 }
 
-/// The next message: topic and payload. It is acknowledged.
+/// Acknowledges the next message and returns its topic and payload.
 async fn next(client: &mut Client) -> (String, String) {
     match client.next().await {
         Reply::Publish { topic, payload, id, .. } => {
@@ -72,7 +72,7 @@ async fn a_device_gets_its_commands_whenever_it_comes_and_answers_by_a_message()
     assert_eq!(next(&mut device).await, early);
     edge.send(&json!({ "id": "late", "name": "reboot" }));
     assert_eq!(next(&mut device).await, ("devices/d/commands/late".into(), "null".into()));
-    // Not answered yet: it comes again to who comes again, in the old protocol as well.
+    // Unanswered commands are delivered again on reconnect, also with MQTT 3.1.1.
     let mut old = edge.listen(Options::v311("old")).await;
     let mut found = [next(&mut old).await.0, next(&mut old).await.0];
     found.sort();
@@ -81,7 +81,7 @@ async fn a_device_gets_its_commands_whenever_it_comes_and_answers_by_a_message()
     assert_eq!(edge.state("early"), "failed", "it was over before it was acknowledged");
     old.publish_and_wait("devices/d/commands/late/result", "").await;
     assert_eq!(edge.state("late"), "done");
-    // What is not known or not understood is acknowledged: a repetition would help nobody.
+    // Unknown or malformed results are acknowledged, because a retry would not help.
     old.publish_and_wait("devices/d/commands/none/result", "").await;
     old.publish_and_wait("devices/d/commands/late/result", "done!").await;
     edge.process.wait_for("to have two results", SOON, |p| p.backlog() == Some(2));
@@ -114,7 +114,7 @@ async fn a_configuration_is_retained_until_it_is_another_one() {
     assert!(other.within(Duration::from_millis(300)).await.is_none());
 }
 
-/// Another implementation reads the properties.
+/// Reads the properties with an independent client implementation.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_5_0_is_told_name_id_type_and_expiry() {
     use rumqttc::v5::mqttbytes::QoS;
@@ -140,7 +140,7 @@ async fn a_client_of_5_0_is_told_name_id_type_and_expiry() {
     assert!(user("expires").ends_with('Z'));
 }
 
-/// Found by a client that stayed away for five restarts and got six copies.
+/// Regression test: a client that was offline for five restarts got six copies.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_absent_session_gets_a_command_and_a_configuration_once_however_often_the_gateway_starts() {
     let mut edge = Edge::start();
@@ -155,13 +155,13 @@ async fn an_absent_session_gets_a_command_and_a_configuration_once_however_often
     };
     put("rate = 1");
     for restart in 0..4 {
-        // Until both are published: a fresh client finds them.
+        // Use a fresh client to wait until both are published.
         for topic in ["devices/d/commands/+", "devices/d/config"] {
             let mut fresh = Client::connect(edge.mqtt, Options::new("fresh")).await;
             fresh.subscribe(topic, 1).await;
             next(&mut fresh).await;
         }
-        // A little later that is on disk.
+        // Give the session store time to sync.
         tokio::time::sleep(Duration::from_millis(500)).await;
         if restart % 2 == 0 {
             edge.process.kill9();
@@ -177,7 +177,7 @@ async fn an_absent_session_gets_a_command_and_a_configuration_once_however_often
     found.sort();
     assert_eq!(found.map(|(topic, _)| topic), ["devices/d/commands/a", "devices/d/config"]);
     assert_eq!(device.within(Duration::from_millis(500)).await, None, "one copy only");
-    // What changes is told.
+    // A changed configuration is delivered.
     put("rate = 2");
     assert_eq!(next(&mut device).await.1, "rate = 2");
 }

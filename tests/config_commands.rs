@@ -1,4 +1,4 @@
-//! `tidegate config`: from a key to a document that a gateway would take, and everything it would not.
+//! Tests `tidegate config`, from key generation to a document that a gateway accepts, and the rejected cases.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::support::process::run;
 
-/// Files of one test, with commands that find them by name.
+/// A temporary directory in which CLI commands run.
 struct Desk(tempfile::TempDir);
 
 impl Desk {
@@ -22,7 +22,7 @@ impl Desk {
         fs::write(self.path(name), text).unwrap();
     }
 
-    /// `tidegate config …`, or keys; words with `./` in front are files of this desk.
+    /// Runs `tidegate config` or `tidegate keys`. Arguments starting with `./` are files in this directory.
     fn config(&self, words: &[&str]) -> (i32, String, String) {
         let command = if words.first() == Some(&"signing") { "keys" } else { "config" };
         let words: Vec<String> = words
@@ -49,20 +49,20 @@ impl Desk {
         err
     }
 
-    /// A new key: its public text and id.
+    /// Generates a key and returns its public key and ID.
     fn key(&self, name: &str, role: &str) -> (String, String) {
         let out = self.ok(&["signing", name, "--role", role]);
         let after = |label: &str| out.lines().find_map(|line| line.strip_prefix(label)).unwrap().trim().to_owned();
         (after("public key"), after("key id"))
     }
 
-    /// A gateway's own file that trusts these.
+    /// Writes a local configuration that trusts these keys.
     fn gateway(&self, artefact: &str, controller: &str, root: &str) {
         self.write(
             "edge.toml",
             &format!(
                 "[node]\nid = \"press-7\"\n[uplink]\npulsar = [\"pulsar://127.0.0.1\"]\ntoken = \"own-s3cret\"\n\
-                 [downlink]\nroots = [\"{root}\"]\nartefact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n"
+                 [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n"
             ),
         );
     }
@@ -74,7 +74,7 @@ const PRESS: &str =
 #[test]
 fn from_a_key_to_a_document_that_the_gateway_takes() {
     let desk = Desk::new();
-    let (anna, anna_id) = desk.key("./anna.key", "artefact");
+    let (anna, anna_id) = desk.key("./anna.key", "artifact");
     let (cloud, _) = desk.key("./cloud.key", "controller");
     let (root, _) = desk.key("./root.key", "root");
     assert_eq!(fs::metadata(desk.path("anna.key")).unwrap().permissions().mode() & 0o777, 0o600);
@@ -107,7 +107,7 @@ fn from_a_key_to_a_document_that_the_gateway_takes() {
     let json = desk.ok(&["sign", "./press.toml", "--key", "./anna.key", "--version", "12"]);
     assert!(json.starts_with("{\"payloadType\":\"application/vnd.tidegate.config.v1+toml\",\"payload\":\""), "{json}");
 
-    // What it changes there; the token is not shown, and it was not touched.
+    // The diff shows the changes, but not the unchanged token.
     let diff = desk.ok(&["diff", "./press.signed", "--config", "./edge.toml"]);
     assert_eq!(
         diff,
@@ -122,22 +122,22 @@ fn from_a_key_to_a_document_that_the_gateway_takes() {
     assert_eq!(desk.ok(&["diff", "./press.toml", "./press.toml"]), "no difference\n");
 }
 
-/// Anna's key is stolen: a keyring takes it away and brings Ben's, and nobody visits the gateway.
+/// A keyring revokes Anna's stolen key and adds Ben's, without access to the gateway.
 #[test]
 fn a_stolen_key_is_replaced_without_a_visit() {
     let desk = Desk::new();
-    let (anna, anna_id) = desk.key("./anna.key", "artefact");
+    let (anna, anna_id) = desk.key("./anna.key", "artifact");
     let (cloud, _) = desk.key("./cloud.key", "controller");
     let (root, root_id) = desk.key("./root.key", "root");
     desk.gateway(&anna, &cloud, &root);
     desk.write("press.toml", PRESS);
     desk.ok(&["sign", "./press.toml", "--key", "./anna.key", "--version", "1", "-o", "./press.signed"]);
-    let (ben, ben_id) = desk.key("./ben.key", "artefact");
+    let (ben, ben_id) = desk.key("./ben.key", "artifact");
     let out = desk.ok(&[
         "keyring",
         "--version",
         "1",
-        "--artefact-key",
+        "--artifact-key",
         &ben,
         "--revoke",
         &anna_id,
@@ -160,7 +160,7 @@ fn a_stolen_key_is_replaced_without_a_visit() {
              sign it again with another key\n"
         )
     );
-    // Ben signs the same file: his signature stands beside hers.
+    // Ben's signature is added next to Anna's.
     desk.ok(&["sign", "./press.signed", "--key", "./ben.key", "-o", "./press.both"]);
     assert!(desk.ok(&with_ring("./press.both")).contains(&format!("signed by {ben_id}")));
 }
@@ -188,10 +188,10 @@ fn a_policy_can_veto_a_document() {
 #[test]
 fn a_gateway_does_not_take_what_is_not_in_order() {
     let desk = Desk::new();
-    let (anna, anna_id) = desk.key("./anna.key", "artefact");
+    let (anna, anna_id) = desk.key("./anna.key", "artifact");
     let (cloud, cloud_id) = desk.key("./cloud.key", "controller");
     let (root, _) = desk.key("./root.key", "root");
-    let (_, stranger_id) = desk.key("./stranger.key", "artefact");
+    let (_, stranger_id) = desk.key("./stranger.key", "artifact");
     desk.gateway(&anna, &cloud, &root);
     desk.write("press.toml", PRESS);
     let sign = |key: &str, more: &[&str]| {
@@ -221,20 +221,20 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
         verify().contains(&format!("out: bad-signature: the configuration document's signature by {anna_id} is wrong"))
     );
     desk.write("out", &json[..100]);
-    assert!(verify().contains("out: is no signed file: it ends too early"));
+    assert!(verify().contains("out is not a valid signed file: the envelope is truncated"));
     desk.write("out", PRESS);
-    assert!(verify().contains("out: is not signed; \"tidegate config sign\" signs it"));
+    assert!(verify().contains("out is not signed; sign it with `tidegate config sign`"));
 
-    // Signed or not, what is the gateway's own stays its own, and mistakes have their line.
-    desk.write("press.toml", "[log]\nlevel = \"warm\"\n[http]\nlisten = \"0.0.0.0:1\"\n[downlink]\nroots = []\n");
+    // Signed or not, a document cannot set local-only keys, and errors include the line.
+    desk.write("press.toml", "[log]\nlevel = \"warm\"\n[http]\nlisten = \"0.0.0.0:1\"\n[downlink]\nroot_keys = []\n");
     for words in
         [["check", "./press.toml"].as_slice(), &["sign", "./press.toml", "--key", "./anna.key", "--version", "1"]]
     {
         let err = desk.refused(words);
         let lines: Vec<&str> = err.lines().collect();
-        assert!(lines[0].starts_with("tidegate: press.toml:2:9: log.level: \"warm\" is no level"), "{err}");
-        assert!(lines[1].starts_with("press.toml:4:1: http.listen: is the gateway's own"), "{err}");
-        assert!(lines[2].starts_with("press.toml:5:2: downlink: is the gateway's own"), "{err}");
+        assert!(lines[0].starts_with("tidegate: press.toml:2:9: log.level: \"warm\" is not a log level"), "{err}");
+        assert!(lines[1].starts_with("press.toml:4:1: http.listen: is a local setting"), "{err}");
+        assert!(lines[2].starts_with("press.toml:5:2: downlink: is a local setting"), "{err}");
         assert_eq!(lines[3], "press.toml: 3 errors");
     }
     desk.write("press.toml", "[uplink]\npulsar = [\"pulsar+ssl://a\"]\nca_file = \"/nowhere/ca.pem\"\n");
@@ -262,35 +262,35 @@ fn a_key_can_be_read_by_the_service_whose_directory_it_is_in() {
 #[test]
 fn a_wrong_command_line_is_answered_with_the_right_one() {
     let desk = Desk::new();
-    desk.key("./a.key", "artefact");
+    desk.key("./a.key", "artifact");
     let before = fs::read(desk.path("a.key")).unwrap();
-    assert!(desk.refused(&["signing", "./a.key"]).contains("is there already, and a key is never overwritten"));
+    assert!(desk.refused(&["signing", "./a.key"]).contains("already exists, and keys are never overwritten"));
     assert_eq!(fs::read(desk.path("a.key")).unwrap(), before);
-    assert!(desk.refused(&["signing", "./none/a.key"]).contains("there is no such directory"));
+    assert!(desk.refused(&["signing", "./none/a.key"]).contains("the directory of none/a.key does not exist"));
     desk.write("d.toml", "[document]\nversion = 3\n");
     for (words, answer) in [
-        (["sign", "./d.toml", "--key", "./d.toml"].as_slice(), "d.toml: holds no Ed25519 secret key"),
+        (["sign", "./d.toml", "--key", "./d.toml"].as_slice(), "d.toml: does not contain an Ed25519 secret key"),
         (
             &["sign", "./d.toml", "--key", "./a.key", "--version", "4"],
-            "its [document] says another version than --version 4",
+            "the version in [document] differs from --version 4",
         ),
-        (&["sign", "./d.toml", "--key", "./a.key", "--expires", "1d"], "its [document] says another expiry"),
-        (&["sign", "./e.toml", "--key", "./a.key"], "e.toml: has no version; give --version"),
+        (&["sign", "./d.toml", "--key", "./a.key", "--expires", "1d"], "the expiry in [document] differs"),
+        (&["sign", "./e.toml", "--key", "./a.key"], "e.toml has no version; pass --version"),
         (
             &["sign", "./e.toml", "--key", "./a.key", "--version", "1", "--expires", "soon"],
-            "--expires: \"soon\" is no duration",
+            "--expires: \"soon\" is not a valid duration",
         ),
         (&["sign", "./e.toml", "--key", "./a.key", "--version", "0"], "0 is not in 1..=9007199254740991"),
         (
             &["sign", "./f.toml", "--key", "./a.key", "--version", "2"],
-            "its [document] has no version; write version = 2 there",
+            "[document] has no version; add version = 2 to it",
         ),
-        (&["sign", "./none.toml", "--key", "./a.key"], "none.toml: cannot be read: No such file"),
-        (&["diff", "./d.toml"], "name two documents, or one and the gateway's own file with --config"),
-        (&["keyring", "--version", "1", "--revoke", "x", "--key", "./a.key"], "--revoke: \"x\" is no key id"),
+        (&["sign", "./none.toml", "--key", "./a.key"], "cannot read none.toml: No such file"),
+        (&["diff", "./d.toml"], "pass two documents, or one document and the gateway's local configuration"),
+        (&["keyring", "--version", "1", "--revoke", "x", "--key", "./a.key"], "--revoke: \"x\" is not a key ID"),
         (
-            &["keyring", "--version", "1", "--artefact-key", "x", "--key", "./a.key"],
-            "--artefact-key: \"x\" is no public key",
+            &["keyring", "--version", "1", "--artifact-key", "x", "--key", "./a.key"],
+            "--artifact-key: \"x\" is not a public key",
         ),
     ] {
         desk.write("e.toml", "");

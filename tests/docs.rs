@@ -1,4 +1,4 @@
-//! What the documentation quotes and links to is there.
+//! Checks that everything the documentation quotes or links to exists.
 
 #![allow(clippy::unwrap_used)] // a test
 
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Shorter pieces between two `…` are words that occur anywhere.
+/// Minimum length of a quoted fragment between two `…`; shorter ones match anywhere.
 const PIECE_MIN: usize = 6;
 
 fn files(dir: &str, extension: &str) -> Vec<PathBuf> {
@@ -25,7 +25,7 @@ fn files(dir: &str, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// All source as its texts read: lines that a backslash continues are one, and `\"` is `"`.
+/// Returns all source text, with backslash continuations joined and `\"` unescaped.
 fn source() -> String {
     let mut all = String::new();
     for path in files("src", "rs") {
@@ -37,7 +37,7 @@ fn source() -> String {
     all.replace("\\\"", "\"")
 }
 
-/// What stands between backticks: one, or two around a text that has some itself.
+/// Returns the Markdown code spans in `cell`, delimited by one or two backticks.
 fn quoted(cell: &str) -> Vec<&str> {
     let mut found = Vec::new();
     let mut rest = cell;
@@ -58,7 +58,7 @@ fn messages_in_troubleshooting_are_the_programs_own() {
     let mut messages = 0;
     for row in page.lines().filter(|line| line.starts_with("| ")) {
         for message in quoted(row.split(" | ").next().unwrap()) {
-            // The journal's and the audit's, not ours to say.
+            // These come from the system journal and the audit, not from our messages.
             if ["oom-kill", "missing"].contains(&message) {
                 continue;
             }

@@ -1,5 +1,5 @@
-//! The control link against a real broker: the newest inbox message wins, commands come until they are taken, reports
-//! are stored; whatever happens to broker, topic or connection.
+//! Tests the control link against a real broker under faults: the newest inbox message wins, commands are redelivered
+//! until acknowledged, and reports are stored.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,9 +17,9 @@ use tidegate_edge::downlink::link::{COMMANDS_MAX, Heard, Settings};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::Connector;
 
-/// As `tidegate provision` makes it: topics come with whoever asks for them.
+/// Creates namespaces with automatic topic creation, as `tidegate provision` does.
 fn create_namespace(broker: &Broker, tenant: &str) {
-    // A broker that is asked by two at once fails one of them.
+    // The broker fails one of two concurrent requests.
     static ONE: Mutex<()> = Mutex::new(());
     let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
     let topics = r#"{"allowAutoTopicCreation":true,"topicType":"non-partitioned"}"#;
@@ -29,7 +29,7 @@ fn create_namespace(broker: &Broker, tenant: &str) {
     }
 }
 
-/// The tenants of the shared broker. Nobody may unload a topic of the first that others use: their links go down with it.
+/// Main tenant on the shared broker. Do not unload its shared topics: that drops the links of other tests.
 const TENANT: &str = "link";
 const UNLOADED: &str = "unloaded";
 const MANY: &str = "many";
@@ -95,7 +95,8 @@ async fn the_newest_message_comes_at_once_then_every_newer_and_nothing_older() {
     node.quiet().await;
 }
 
-/// Whoever may write there can send it. A broker does not say which message is the last while it is that one, or names one that never comes.
+/// Any permitted writer can send such a message. While it is the last one, the broker reports no last message ID, or
+/// one that is never delivered.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_newest_message_comes_although_no_broker_can_read_what_lies_behind_it() {
     let (broker, client) = shared().await;
@@ -112,7 +113,7 @@ async fn the_newest_message_comes_although_no_broker_can_read_what_lies_behind_i
     }
 }
 
-/// Brokers count messages by what their producers say of them, and send nothing to whom they have sent enough.
+/// Brokers charge flow permits by the message count that the producer declares, and stop sending when permits run out.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_message_that_a_broker_takes_keeps_later_ones_away() {
     let (broker, client) = shared().await;
@@ -183,7 +184,7 @@ async fn commands_are_delivered_until_they_are_taken_and_not_after() {
         held.push(taken);
     }
     node.quiet().await;
-    // One that is not taken comes again, the others in hand do not.
+    // An abandoned command is redelivered; those still held are not.
     drop(held.remove(3));
     let (text, again) = node.command().await;
     assert_eq!(text, "3");
@@ -194,7 +195,8 @@ async fn commands_are_delivered_until_they_are_taken_and_not_after() {
         assert_eq!(text, n.to_string());
         held.push(taken);
     }
-    // A reconnect brings back what is in hand; it is not handed over twice, and may be taken through the new connection.
+    // A reconnect redelivers held commands. The link does not hand them out twice, and acknowledges them on the new
+    // connection.
     broker.unload("link/control/commands-taker");
     node.quiet().await;
     held.into_iter().for_each(|taken| taken.done());
@@ -221,7 +223,7 @@ async fn reports_are_stored_once_confirmed_with_the_node_as_key() {
         "no uplink is configured (uplink.pulsar)"
     );
     drop(node);
-    // The second life begins with the broker's last sequence: deduplication would drop what counts from 1 again.
+    // The second session resumes at the broker's last sequence ID; deduplication would drop reports that restart at 1.
     for life in 0..2 {
         let node = Node::connected("reporter", &broker.service_url(), "reporting", 1).await;
         let sent = join_all((0..10).map(|n| node.report(life * 10 + n))).await;
@@ -263,10 +265,10 @@ async fn what_other_tools_send_is_read_or_refused_in_words() {
         by_tool(options, vec![text]).await.unwrap();
         let heard = node.next().await;
         assert!(matches!(&heard, Heard::Unfit { reason: r, .. } if *r == reason), "{options}: {heard:?}");
-        // A chunked message comes in several.
+        // A chunked message causes several events.
         while tokio::time::timeout(Duration::from_millis(300), node.heard.recv()).await.is_ok() {}
     }
-    // It stays usable; also a connection that finds such a message as the last one.
+    // The link stays usable, even if such a message is the last one when it connects.
     node.link.set(None, 2);
     while !matches!(node.next().await, Heard::Disconnected { generation: 2, .. }) {}
     node.link.set(Some(settings(&url, "link", "tools")), 3);
@@ -274,7 +276,7 @@ async fn what_other_tools_send_is_read_or_refused_in_words() {
     assert!(matches!(node.next().await, Heard::Unfit { generation: 3, .. }));
     by_tool("none", vec!["after".to_owned()]).await.unwrap();
     assert_eq!(node.inbox().await, "after");
-    // A command that can never be taken does not stand in the way of the next.
+    // A permanently invalid command does not block the next one.
     let payload = [("key".to_owned(), large), ("key".to_owned(), "small".to_owned())];
     send(&client, &commands("tools"), "cloud-tools", &payload).await;
     assert_eq!(node.command().await.0, "small");
@@ -297,7 +299,7 @@ async fn a_second_gateway_of_the_same_name_is_refused_and_both_say_so() {
     second.until_connected(1).await;
 }
 
-/// One broker of its own behind a proxy: cut, silent, killed; and the shared one to change over to.
+/// Cuts, silences and kills a dedicated broker behind a proxy, then switches to the shared broker.
 #[tokio::test(flavor = "multi_thread")]
 async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
     let (other, other_client) = shared().await;
@@ -313,16 +315,16 @@ async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
         node.inbox_until(&n.to_string()).await;
         node.report(n as u64).await;
     }
-    // Half-open: nothing ends, nothing comes. It is found out, and connecting fails until the line is back.
+    // A half-open connection is detected, and reconnects fail until traffic resumes.
     while node.heard.try_recv().is_ok() {}
     broker.proxy().silence(true);
-    assert!(matches!(node.next().await, Heard::Disconnected { why, .. } if why.contains("has said nothing")));
+    assert!(matches!(node.next().await, Heard::Disconnected { why, .. } if why.contains("received nothing from")));
     let refused = node.link.report(&crate::support::control::report("rough", 99)).await.unwrap_err();
     assert!(refused.to_string().starts_with("the control link is down: "), "{refused}");
     broker.proxy().silence(false);
     node.until_connected(1).await;
     assert_eq!(node.inbox().await, "2");
-    // kill -9, with a command in hand.
+    // kill -9 with an unacknowledged command.
     write(&client, &commands("rough"), 0..2).await;
     let (_, taken) = node.command().await;
     let (_, forgotten) = node.command().await;
@@ -333,7 +335,7 @@ async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
     broker.restart();
     node.until_connected(1).await;
     assert_eq!(node.inbox().await, "2");
-    // The broker sends both again, for the first one's acknowledgement could not arrive; the link knows that it was taken.
+    // The broker resends both because the first acknowledgment was lost; the link filters out the first.
     let (second, taken) = node.command().await;
     assert_eq!(second, "1");
     taken.done();
@@ -357,7 +359,7 @@ async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
 /// For this test only.
 const SIGNING_KEY: &str = "bm90IGEgc2VjcmV0LCBidXQgbG9uZyBlbm91Z2ggZm9yIEhTMjU2IHRvIHRha2U=";
 
-/// A broker that takes plain connections from anybody, and a token only when it is right.
+/// The broker accepts anonymous plain connections, but rejects invalid tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn over_tls_with_a_token_a_broker_that_was_gone_is_found_again() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Where a pushed document sends a gateway's events, and when it is taken back: with two clusters that both take events,
-//! and an address that dies after its document was committed.
+//! Tests where a pushed document sends events and when it is reverted. Covers two clusters that both accept events, and
+//! an address that fails after the commit.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tidegate_fleet::report::{ModelOutcome, Outcome};
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(90);
 
-/// One gateway, and a proxy before its broker.
+/// A gateway with a proxy in front of its broker.
 struct Site {
     broker: Arc<Broker>,
     proxy: Proxy,
@@ -41,7 +41,7 @@ impl Site {
         Self { broker, proxy, central, node }
     }
 
-    /// Of the proxy.
+    /// Returns the proxy's service URL.
     fn url(&self) -> String {
         format!("pulsar://127.0.0.1:{}", self.proxy.port())
     }
@@ -50,7 +50,7 @@ impl Site {
         self.central.push(&self.node.name, document).await
     }
 
-    /// Assigns a document, and that no version of a model is used.
+    /// Assigns a document and turns the model off.
     async fn push_with_model(&mut self, document: &str) -> u64 {
         let (name, central) = (&self.node.name, &mut self.central);
         let number = central.next(name);
@@ -86,18 +86,18 @@ async fn events_go_to_no_cluster_that_has_not_assigned_them() {
     let other = tokio::task::spawn_blocking(Broker::start);
     let mut site = Site::start("places-two", "30s", "").await;
     let other = other.await.unwrap();
-    // As staging and production: it takes everything.
+    // Like staging next to production, the other cluster would accept everything.
     let _theirs = Central::start(&other, "places-two", &["places-two"]).await;
     let device = site.node.device();
     let (ours, theirs) = (site.url(), other.service_url());
 
-    // The control link comes through, the lanes do not at first: there is another address, which would take them.
+    // The control link connects, but the lanes fail at first. They must not use the other address.
     site.proxy.let_through(&[true, false, false, false, false]);
     let both = site.push(&format!("[uplink]\npulsar = [\"{ours}\", \"{theirs}\"]\n")).await;
     let (outcome, _, detail) = site.outcome(both).await;
     assert_eq!((outcome, site.proxy.refused()), (Outcome::Committed, 4), "{detail}");
 
-    // Nor after a start, when the control link has to go elsewhere first.
+    // The same holds after a restart, when the control link first has to try the other address.
     site.node.process.kill9();
     site.proxy.cut();
     site.proxy.let_through(&[false; 6]);
@@ -105,7 +105,7 @@ async fn events_go_to_no_cluster_that_has_not_assigned_them() {
     let through = || site.proxy.refused();
     eventually("connections that are refused", SOON, through, |refused| *refused == 10).await;
 
-    // In the other order the control link has to find out which one is ours.
+    // With the order reversed, the control link has to find the right cluster.
     let turned = site.push(&format!("[uplink]\npulsar = [\"{theirs}\", \"{ours}\"]\n")).await;
     let (outcome, _, detail) = site.outcome(turned).await;
     assert_eq!(outcome, Outcome::Committed, "{detail}");
@@ -126,7 +126,7 @@ async fn a_committed_document_whose_address_dies_is_taken_back() {
     let mut site = Site::start("places-dead", "20s", "lost_after = \"5s\"\n").await;
     let device = site.node.device();
     let ours = site.url();
-    // Everything is proven, and then the address is given up.
+    // The document is committed, and then its address goes down.
     let first = site.push("[http]\nmax_batch = 7\n").await;
     assert_eq!(site.outcome(first).await.0, Outcome::Committed);
     let doomed = site.push(&format!("[uplink]\npulsar = [\"{ours}\"]\n[http]\nmax_batch = 8\n")).await;
@@ -136,7 +136,7 @@ async fn a_committed_document_whose_address_dies_is_taken_back() {
     site.proxy.close();
     site.node.power_cut();
 
-    // The document before has the own file's address.
+    // The previous document uses the address of the local configuration.
     let decisions = || site.central.decisions(&site.node.name, doomed).into_iter().last();
     let is_taken_back = |last: &Option<Decided>| last.as_ref().is_some_and(|last| last.outcome == Outcome::Fallback);
     let last = eventually("a fallback", SOON, decisions, is_taken_back).await.unwrap();
@@ -148,7 +148,7 @@ async fn a_committed_document_whose_address_dies_is_taken_back() {
     assert!(last.detail.contains(&site.proxy.port().to_string()), "{last:?}");
     assert_eq!(limit(&site.node), Some(7));
 
-    // It is remembered, events arrive, and the next document is taken.
+    // The fallback survives a restart, events arrive, and the next document is accepted.
     site.node.power_cut();
     assert_eq!((site.node.record().committed.number, limit(&site.node)), (first.into(), Some(7)));
     let next = site.push("[http]\nmax_batch = 9\n").await;
@@ -173,7 +173,7 @@ async fn files_that_cannot_be_used_at_the_start_are_taken_up_when_they_can_be() 
     let limit = |node: &Node| node.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
     assert_ne!(limit(&site.node), Some(7), "the own file runs");
     assert_eq!(site.node.status()["open"], false);
-    // It comes while nothing can be taken.
+    // This document arrives while the directory is unusable.
     let next = site.push("[http]\nmax_batch = 8\n").await;
     std::fs::remove_file(&pushed).unwrap();
     std::fs::rename(&away, &pushed).unwrap();
@@ -185,7 +185,7 @@ async fn files_that_cannot_be_used_at_the_start_are_taken_up_when_they_can_be() 
     );
     assert_eq!(limit(&site.node), Some(8));
 
-    // What cannot be stored is told once, and taken when it can be.
+    // A storage failure is reported once, and the document is accepted when storage recovers.
     std::fs::create_dir(pushed.join("accepted.new")).unwrap();
     let waits = site.push("[http]\nmax_batch = 9\n").await;
     let name = site.node.name.clone();
@@ -203,7 +203,7 @@ async fn models_that_cannot_be_stored_keep_no_document_away_and_follow_when_they
     let away = models.with_extension("away");
     let off = (ModelOutcome::Off, String::new());
 
-    // Their directory cannot be used since the start.
+    // The models directory is unusable from startup.
     site.node.process.kill9();
     std::fs::rename(&models, &away).unwrap();
     std::fs::write(&models, "no directory").unwrap();
@@ -217,9 +217,9 @@ async fn models_that_cannot_be_stored_keep_no_document_away_and_follow_when_they
     site.node.restart();
     assert_eq!(site.central.wait_model(&name, (first, 1), || site.node.alive()).await, off);
 
-    // It takes nothing more.
+    // Now writes to the directory fail.
     let blocked = models.join("assigned.json.new");
-    // The file that it is to block may be there for a moment.
+    // The gateway's temporary file may briefly exist at this path.
     eventually("the place of the file", SOON, || std::fs::create_dir(&blocked), |made| made.is_ok()).await.unwrap();
     let second = site.push_with_model("[http]\nmax_batch = 8\n").await;
     assert_eq!(site.outcome(second).await.0, Outcome::Committed);

@@ -1,5 +1,5 @@
-//! Configuration pushed to a real gateway through a real broker: what proves itself is kept, what does not is undone by
-//! itself and reported, and no event is lost on the way.
+//! Tests configuration trials with a real gateway and broker. Good documents are committed, bad ones are reverted and
+//! reported, and no event is lost.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tidegate_fleet::report::{Outcome, What};
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(90);
 
-/// Nothing listens there.
+/// A document with a Pulsar address where nothing listens.
 const NOWHERE: &str = "[uplink]\npulsar = [\"pulsar://127.0.0.1:9\"]\n";
 
 struct Site {
@@ -26,7 +26,7 @@ struct Site {
 }
 
 impl Site {
-    /// A tenant with one gateway, which has `confirm` to prove a configuration.
+    /// Starts a tenant with one gateway whose trial timeout is `confirm`.
     async fn start(tenant: &str, confirm: &str, more: &str) -> Self {
         let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
         let central = Central::start(&broker, tenant, &[tenant]).await;
@@ -41,7 +41,7 @@ impl Site {
         self.central.push(&self.node.name, document).await
     }
 
-    /// What becomes of assignment `number`.
+    /// Waits for the outcome of assignment `number`.
     async fn outcome(&mut self, number: u64) -> (Outcome, String, String) {
         let name = self.node.name.clone();
         let decided = self.central.wait_report(&name, number, || self.node.alive()).await;
@@ -53,7 +53,7 @@ impl Site {
         self.central.wait_refused(&name, reason, || self.node.alive()).await;
     }
 
-    /// Everything that was accepted is in the topic, once.
+    /// Asserts that every accepted event is in the topic once.
     fn all_arrived(&mut self, accepted: u64) {
         self.node.process.wait_drained(SOON);
         let topic = format!("persistent://{}/telemetry/telemetry", self.node.name);
@@ -74,30 +74,30 @@ async fn a_good_document_is_kept_and_a_bad_one_undone_while_a_device_posts() {
     assert_eq!((status["committed"]["number"].as_u64(), status["committed"]["version"].as_u64()), (Some(1), Some(1)));
     assert_eq!((status["last"]["outcome"].as_str(), status["trial"].is_null()), (Some("committed"), true), "{status}");
 
-    // It survives kill -9, and what it says is in effect then.
+    // The document is still in effect after kill -9.
     site.node.power_cut();
     let lanes = |node: &Node| node.process.get("/v1/status").unwrap()["lanes"].as_array().unwrap().len();
     assert_eq!((site.node.status()["committed"]["number"].as_u64(), lanes(&site.node)), (Some(1), 2));
 
-    // Limits take effect at once, and with the trial they go.
+    // Limits apply immediately, and are reverted with a failed trial.
     let limits = |node: &Node| node.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
     let limited = site.push(&format!("{two}[http]\nmax_batch = 7\n")).await;
     assert_eq!((site.outcome(limited).await.0, limits(&site.node)), (Outcome::Committed, Some(7)));
 
-    // A broker that is not there: back to the one before, which still reaches ours.
+    // An unreachable broker causes a revert to the previous document.
     let bad = site.push(NOWHERE).await;
     let (outcome, reason, detail) = site.outcome(bad).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "not-connected"), "{detail}");
     assert!(detail.contains("127.0.0.1:9"), "{detail}");
     assert_eq!((site.node.record().committed.number.n, limits(&site.node)), (limited, Some(7)));
 
-    // A lane that Pulsar does not have would keep its events here for ever.
+    // A lane without a Pulsar topic could never deliver its events.
     let lane = site.push("[[lane]]\nname = \"nowhere\"\ntypes = [\"x\"]\n[[lane]]\nname = \"telemetry\"\n").await;
     let (outcome, reason, detail) = site.outcome(lane).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "not-acknowledged"), "{detail}");
     assert!(detail.contains("lane nowhere"), "{detail}");
 
-    // What is wrong in itself is not even tried; nor what cannot take effect without a restart.
+    // Invalid documents and changes that need a restart are rejected without a trial.
     let restart = site.push("[commands]\nmax_waiting = 7\n").await;
     let (outcome, reason, detail) = site.outcome(restart).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Refused, "invalid"), "{detail}");
@@ -109,7 +109,7 @@ async fn a_good_document_is_kept_and_a_bad_one_undone_while_a_device_posts() {
     let never = site.push("[node]\nid = \"other\"\n").await;
     assert_eq!(site.outcome(never).await.1, "invalid");
 
-    // Back to the gateway's own file.
+    // Return to the local configuration.
     let name = site.node.name.clone();
     let own = site.central.push_own_file(&name).await;
     assert_eq!(site.outcome(own).await.0, Outcome::Committed);
@@ -120,7 +120,7 @@ async fn a_good_document_is_kept_and_a_bad_one_undone_while_a_device_posts() {
     let committed: Vec<u64> = site.central.reports(&name).iter().map(|report| report.committed.number).collect();
     assert!(committed.contains(&good) && committed.contains(&own), "{committed:?}");
 
-    // An orderly stop is said.
+    // A graceful shutdown is reported.
     assert_eq!(site.node.process.terminate(SOON), Some(0));
     let left = || site.central.reports(&name).iter().any(|report| report.what == What::Leaving);
     crate::support::eventually("a good-bye", SOON, left, |left| *left).await;
@@ -135,7 +135,7 @@ async fn a_trial_survives_kill_9_at_every_step() {
         site.node.kill_at(step, number);
         site.node.restart();
         let (outcome, reason, detail) = site.outcome(number).await;
-        // Nothing but a doubt about whose fault it was can keep a good one from being kept.
+        // A good document may only fail its trial if the cause of the crash is unclear.
         assert_eq!(outcome, Outcome::Committed, "{step:?}: {reason}: {detail}");
         assert_eq!(site.node.record().committed.number.n, number, "{step:?}");
     }
@@ -174,7 +174,7 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
         central.send(&name, message).await;
         central.wait_refused(&name, reason, || site.node.alive()).await;
     }
-    // A key that a keyring revokes is trusted no more, not even for the message that brings the keyring.
+    // A revoked key is rejected, even for the message that carries the keyring.
     let mut last = site.central.message(&name, 10, Some(document));
     last.keyring = Some(site.central.keyring(1, &[&site.central.keys.controller]));
     site.central.send(&name, last.encode()).await;
@@ -184,7 +184,7 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
         (status["keyring_version"].as_u64(), status["keys"]["controller_keys"].as_array().map(Vec::len)),
         (Some(1), Some(0))
     );
-    // It stays so after a restart; and what was refused is not told again for being read again.
+    // The revocation survives a restart, and rereading a rejected message does not report it again.
     site.node.power_cut();
     site.node.process.wait_for("the keyring", SOON, |p| {
         p.get("/v1/status").is_some_and(|status| status["downlink"]["keyring_version"] == 1)
@@ -209,7 +209,7 @@ async fn the_health_command_decides_and_the_own_file_can_run_alone() {
     let good = site.push("[uplink]\nbatch_events = 12\n[http]\nmax_batch = 12\n").await;
     assert_eq!(site.outcome(good).await.0, Outcome::Committed);
 
-    // What is in effect is told by `check`.
+    // `check` prints the effective configuration.
     let file = site.node.file().display().to_string();
     let (code, out, _) = crate::support::process::run(Path::new(BINARY), &["check", &file]);
     assert_eq!(code, 0, "{out}");
@@ -217,7 +217,7 @@ async fn the_health_command_decides_and_the_own_file_can_run_alone() {
     let metrics = site.node.process.metrics();
     assert!(metrics.contains("\ntidegate_downlink_committed_number 2\n"), "{metrics}");
 
-    // The own file changes under it: what the document says stays.
+    // The document still overrides the local configuration after that changes.
     let limits = |node: &Node| {
         let limits = node.process.get("/v1/status").unwrap()["limits"].take();
         (limits["batch_events_max"].as_u64(), limits["body_bytes_max"].as_u64())
@@ -234,12 +234,12 @@ async fn the_health_command_decides_and_the_own_file_can_run_alone() {
     )
     .await;
 
-    // The own file alone, for once.
+    // Start once with only the local configuration.
     site.node.process.kill9();
-    site.node.process.restart_with(&["--local"]);
+    site.node.process.restart_with(&["--ignore-pushed"]);
     site.node.process.wait_ready(SOON);
     assert_eq!((limits(&site.node).0, &site.node.status()["local_only"]), (Some(5), &true.into()));
-    assert!(site.node.process.log().contains("started with --local"));
+    assert!(site.node.process.log().contains("started with --ignore-pushed"));
     site.node.power_cut();
     assert_eq!(limits(&site.node).0, Some(12));
 }
@@ -260,11 +260,11 @@ async fn a_command_reaches_its_device_and_its_answer_comes_back() {
         by: "anna".to_owned(),
     };
     let controller = key(3);
-    // What is not fit is refused and does not block what comes after it.
+    // Invalid commands are rejected and do not block later ones.
     site.central.command(&command("forged", 600), &key(9)).await;
     site.central.command(&command("old", -60), &controller).await;
     site.central.command(&command("c-1", 600), &controller).await;
-    // The same again is the same.
+    // A repeated command is deduplicated.
     site.central.command(&command("c-1", 600), &controller).await;
     site.refused("unknown-key").await;
     site.refused("expired").await;
@@ -288,17 +288,17 @@ async fn a_document_that_shuts_out_every_device_is_undone_where_there_are_any() 
     std::fs::write(&nobody, "").unwrap();
     let mut site = Site::start("trial-shut", "8s", "").await;
     let device = site.node.device();
-    // Samples of what was accepted before.
+    // Build up a baseline of accepted events.
     crate::support::eventually("events", SOON, || device.accepted(), |n| *n > 20).await;
     tokio::time::sleep(Duration::from_secs(4)).await;
     let shut = format!("[identity]\nmode = \"required\"\ndevices_file = {nobody:?}\n");
     let number = site.push(&shut).await;
     let (outcome, reason, detail) = site.outcome(number).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "unhealthy"), "{detail}");
-    assert!(detail.contains("all are refused: ") && detail.contains("no-credential"), "{detail}");
+    assert!(detail.contains("all are rejected: ") && detail.contains("no-credential"), "{detail}");
     let before = device.accepted();
     crate::support::eventually("events again", SOON, || device.accepted(), |n| *n > before).await;
-    // What lets them in is kept, and so is anything where nobody sends.
+    // A document that admits the devices is committed, as is any document when no device sends.
     let good = site.push("[http]\nmax_batch = 7\n").await;
     assert_eq!(site.outcome(good).await.0, Outcome::Committed);
     let accepted = device.stop();

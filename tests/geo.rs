@@ -1,4 +1,5 @@
-//! Two real clusters, made known to each other in one run: an event sent at the first arrives once at the second.
+//! Tests geo-replication between two real clusters provisioned in one run: an event sent to the first arrives once at
+//! the second.
 
 use std::time::Duration;
 
@@ -9,17 +10,17 @@ use serde_json::json;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{Cluster, Lane};
 
-/// Most time two brokers take to deliver the rest once the first events are there.
+/// Maximum time for the remaining events to replicate once the first have arrived.
 const QUIET: Duration = Duration::from_secs(2);
 const EVENTS: usize = 200;
 
-/// The way in at the first cluster, so that an edge can take its place: events of one lane as (key, payload), each
-/// acknowledged when this returns. Called twice with the same events, as a gateway repeats what it has no answer for.
+/// Sends (key, payload) events of one lane to the first cluster and waits for their acknowledgment. Called twice with
+/// the same events, like a gateway that retries. A trait, so that an edge can be substituted.
 trait WayIn {
     async fn deliver(&mut self, lane: &str, events: &[(String, String)]);
 }
 
-/// A producer with a fixed name whose sequence begins at 0 each time: what it repeats has the same sequence ids.
+/// A producer with a fixed name that always starts at sequence ID 0, so repeated events have the same IDs.
 struct PlainProducer<'a> {
     service: &'a str,
     tenant: &'a str,

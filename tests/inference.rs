@@ -1,5 +1,7 @@
-//! A gateway of the real binary that scores events with real models: by HTTP and MQTT, while versions are switched, and
-//! when a model is no model. `cargo test --features inference --test end_to_end inference`.
+//! Tests scoring with the real binary and real models: over HTTP and MQTT, during version switches, and with an invalid
+//! model.
+//!
+//! Run with `cargo test --features inference --test end_to_end inference`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,7 +23,7 @@ use tidegate_fleet::manifest::{Format, Manifest, Name};
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
 
-/// Signs models.
+/// Seed of the key that signs models.
 const ARTEFACT: u8 = 2;
 
 const SECTIONS: &str = r#"
@@ -51,7 +53,7 @@ struct Gateway {
     dir: tempfile::TempDir,
 }
 
-/// Puts a version among the models, signed, as the store does when it is whole.
+/// Writes a complete, signed version in the layout of the model store.
 fn put(data: &Path, version: u64, model: &[u8]) {
     let dir = data.join("models/anomaly").join(version.to_string());
     let manifest = Manifest {
@@ -68,7 +70,7 @@ fn put(data: &Path, version: u64, model: &[u8]) {
     fs::write(dir.join("manifest"), manifest.sign(&key(ARTEFACT)).unwrap().encode()).unwrap();
 }
 
-/// Leads a link to a version, as the store does.
+/// Points a symlink at a version, as the model store does.
 fn switch(data: &Path, link: &str, version: u64) {
     let dir = data.join("models/anomaly");
     symlink(version.to_string(), dir.join("new")).unwrap();
@@ -85,13 +87,13 @@ impl Gateway {
         let data = dir.path().join("data");
         let mqtt = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let keys = format!(
-            "[downlink]\nartefact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\n",
+            "[downlink]\nartifact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\n",
             key(ARTEFACT).public(),
             key(3).public()
         );
         let config =
             format!("[node]\nid = \"edge\"\ndata_dir = {data:?}\n[mqtt]\nlisten = \"{mqtt}\"\n{keys}{SECTIONS}");
-        // A start proves what is in use, the version before, and the one beside it: only what is proven is run.
+        // Startup verifies the active, previous and shadow versions; only verified versions run.
         put(&data, 1, &model("sum.onnx"));
         put(&data, 2, &model("one-row.onnx"));
         put(&data, 3, b"no model");
@@ -102,7 +104,7 @@ impl Gateway {
         switch(&data, "shadow", 3);
         let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
         process.wait_ready(SOON);
-        // Nothing is waited for: a gateway that is ready scores.
+        // No further wait: a ready gateway must already score.
         Self { process, mqtt, dir }
     }
 
@@ -155,13 +157,13 @@ async fn events_of_every_way_in_are_scored_and_an_alarm_is_made_once() {
     gateway.post("h-3", 1.0, 1.0);
     let refused = |process: &Tidegate| {
         let log = process.log();
-        log.lines().any(|line| line.contains("a model is not used") && line.contains("current"))
+        log.lines().any(|line| line.contains("cannot load the model version") && line.contains("current"))
     };
     assert!(!refused(&gateway.process));
     switch(&gateway.data(), "current", 3);
-    gateway.process.wait_for("a model is not used", SOON, refused);
+    gateway.process.wait_for("cannot load the model version", SOON, refused);
     gateway.post("h-4", 2.0, 2.0);
-    // Signed, and a model, and not proven by this process: it is not even tried.
+    // A valid, signed model is not run unless this process verified it.
     switch(&gateway.data(), "current", 4);
     tokio::time::sleep(Duration::from_secs(2)).await;
     gateway.post("h-5", 3.0, 3.0);
@@ -178,7 +180,7 @@ async fn events_of_every_way_in_are_scored_and_an_alarm_is_made_once() {
     let scores: Vec<_> = mqtt.iter().filter_map(|event| attribute(event, "tgscore")).collect();
     assert_eq!(scores, expected, "in the order in which they came");
     assert_eq!(mqtt.len(), 21, "what cannot be scored is stored as well");
-    // h-2 once, though it was sent three times; of MQTT those with 10 and more.
+    // One alarm for h-2 although it was sent three times, plus the MQTT events with a value of 10 or more.
     assert_eq!(alarms.len(), 1 + 10, "{alarms:?}");
     assert!(alarms.iter().all(|alarm| alarm.ty == "press.alarm" && alarm.subject.as_deref() == Some("press")));
     let sources: BTreeSet<&str> = alarms.iter().map(|alarm| alarm.source.as_str()).collect();

@@ -1,9 +1,9 @@
-//! Everything that can happen to a gateway's link, its broker and itself, one after the other as chance has it, while devices post: every
-//! acknowledged event is in the topic once and in order, as Pulsar's own client counts it.
+//! Injects random faults into a gateway, its link and its broker while devices post. Every acknowledged event must be
+//! in the topic once and in order, as counted by Pulsar's own client.
 //!
-//! `TIDEGATE_TEST_LINK_FAULTS=300 deploy/test.sh whatever_happens_to_the_link` is the long version, with faults of up to a minute
-//! (`TIDEGATE_TEST_LINK_LONGEST_S`).
-//! A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of faults.
+//! `TIDEGATE_TEST_LINK_FAULTS=300 deploy/test.sh whatever_happens_to_the_link` is the long version, with faults of up
+//! to a minute (`TIDEGATE_TEST_LINK_LONGEST_S`). A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the
+//! schedule of faults.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,18 +25,18 @@ use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const FAULTS_IN_CI: u64 = 24;
 
-/// Tokens outlive any run.
+/// Token lifetime in seconds, longer than any run.
 const A_DAY: u32 = 86_400;
 const PARTITIONS: u32 = 4;
 
-/// Events per second: what piles up in a minute leaves within seconds.
+/// Events per second; low enough that a minute's backlog drains within seconds.
 const RATE: u64 = 800;
 
-/// From the end of a fault until more events have arrived. A link that was silent for long is found to be dead within 10 s, and the
-/// machine is busy with other tests.
+/// Maximum time from the end of a fault to the next confirmed event. Detecting a silent link takes up to 10 s, and
+/// other tests load the machine.
 const BACK_MAX: Duration = Duration::from_secs(60);
 
-/// For what has piled up during ten faults.
+/// Timeout for draining the backlog of ten faults.
 const DRAINED_WITHIN: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,25 +45,25 @@ enum Fault {
     Edge,
     /// kill -9 of the broker.
     Broker,
-    /// The broker stands still.
+    /// The broker process is frozen.
     Pause,
-    /// Its topic is taken off the broker, and loaded again.
+    /// The topic is unloaded and loaded again.
     Unload,
-    /// Every connection ends.
+    /// All connections are closed.
     Cut,
-    /// What is sent is swallowed, and no connection ends.
+    /// Traffic is dropped, but connections stay open.
     Silence,
-    /// The link carries a hundredth of what it should.
+    /// Bandwidth drops to a hundredth.
     Slow,
     /// Everything arrives byte by byte.
     Slices,
-    /// Nobody is let through.
+    /// Connections are refused.
     Closed,
-    /// A network that wants a login answers in the broker's place.
+    /// A captive portal answers instead of the broker.
     Portal,
-    /// Connections end while the gateway says hello, again and again.
+    /// Connections are repeatedly closed during the handshake.
     Flapping,
-    /// The gateway's permissions are taken away, and given back.
+    /// The gateway's permissions are revoked, then granted again.
     Forbidden,
 }
 
@@ -165,14 +165,14 @@ impl Site {
         }
     }
 
-    /// `tidegate access`, for the gateway.
+    /// Runs `tidegate access` for the gateway.
     fn access(&self, what: &str) {
         let (code, _, error) =
             run(Path::new(BINARY), &["access", what, "edge-1", "--config", &self.cloud.to_string_lossy()]);
         assert_eq!(code, 0, "{what}: {error}");
     }
 
-    /// How long it takes until more events have arrived.
+    /// Waits until more events are confirmed and returns the elapsed time.
     fn comes_back(&mut self) -> Duration {
         let confirmed = |edge: &Tidegate| edge.get("/v1/status")?["lanes"][0]["confirmed_seq"].as_u64();
         let (before, begun) = (confirmed(&self.edge), Instant::now());
@@ -211,18 +211,18 @@ fn whatever_happens_to_the_link_each_event_arrives_once_and_in_order() {
     let mut slowest: BTreeMap<Fault, Duration> = BTreeMap::new();
     let all = ALL.len() as u64;
     for n in 0..faults {
-        // Each at least twice, then as chance has it.
+        // Each fault twice, then random ones.
         let fault = ALL[if n < 2 * all { n % all } else { site.random.below(all) } as usize];
         site.strike(fault);
-        // Every second one meets what the one before has left.
+        // Every second fault hits before the gateway has recovered from the previous one.
         if (n + n / all).is_multiple_of(2) {
             let took = site.comes_back();
             let slowest = slowest.entry(fault).or_default();
             *slowest = took.max(*slowest);
         }
-        // Else next to nothing would be delivered between them, and all of it at the end.
+        // Without this pause, almost all events would be delivered only after the last fault.
         if n % 10 == 9 {
-            // Devices go on: less than a second's events are no backlog.
+            // Devices keep posting, so less than one second of events counts as drained.
             let is_drained = |edge: &Tidegate| edge.backlog().is_some_and(|events| events < RATE);
             site.edge.wait_for("to deliver what has piled up", DRAINED_WITHIN, is_drained);
         }
@@ -232,7 +232,7 @@ fn whatever_happens_to_the_link_each_event_arrives_once_and_in_order() {
     let ledger = fleet.stop();
     site.edge.wait_drained(DRAINED_WITHIN);
     let acknowledged: u64 = ledger.values().map(|device| device.acknowledged.len() as u64).sum();
-    // It reads from the first message on, and no fault concerns it.
+    // The witness reads from the first message, after all faults have ended.
     let topic = "persistent://tidegate/telemetry/telemetry";
     let witness = Witness::start_as(Some(&admin), &site.broker.service_url(), topic, &dir.path().join("seen.tsv"));
     let seen = witness.settle(acknowledged, Duration::from_secs(120));

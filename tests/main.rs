@@ -1,8 +1,8 @@
-//! The end-to-end tests, in one program: the built binary against real brokers, databases, MQTT clients and browsers.
+//! End-to-end tests of the built binary against real brokers, databases, MQTT clients and browsers.
 //!
-//! Each module starts its servers on free ports and in directories of its own, so the tests run side by side.
+//! Each module uses free ports and its own directories, so the tests run in parallel.
 
-#![allow(clippy::unwrap_used)] // a test fails where it panics
+#![allow(clippy::unwrap_used)] // tests fail by panicking
 #![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own
 
 mod access;

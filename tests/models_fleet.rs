@@ -1,6 +1,7 @@
-//! Many gateways, each a process of its own, fetch one model from one broker: what it takes in time, bytes and memory.
+//! Measures time, bytes and memory while many gateway processes fetch one model from one broker.
 //!
-//! `TIDEGATE_TEST_MODEL_FLEET=200 TIDEGATE_TEST_BINARY=target/release/tidegate cargo test --test end_to_end models_fleet -- --nocapture`
+//! `TIDEGATE_TEST_MODEL_FLEET=200 TIDEGATE_TEST_BINARY=target/release/tidegate
+//! cargo test --test end_to_end models_fleet -- --nocapture`
 
 use std::fs;
 use std::path::Path;
@@ -19,10 +20,10 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const TENANT: &str = "models-fleet";
 const MODEL_BYTES: usize = 20 << 20;
 
-/// What a gateway may need above what it needs when idle, at any moment of fetching, proving and activating.
+/// Maximum memory above the idle level while a gateway fetches, verifies and activates a model.
 const OVER_IDLE_MAX_KIB: u64 = 16 << 10;
 
-/// Gateways that start at once.
+/// Maximum number of gateways that start concurrently.
 const STARTING_MAX: usize = 4;
 
 /// A line of /proc/PID/status in KiB.
@@ -32,7 +33,7 @@ fn memory_kib(node: &Node, line: &str) -> u64 {
     value.trim().trim_end_matches(" kB").parse().unwrap()
 }
 
-/// The highest resident size is measured anew from here on (proc(5), clear_refs).
+/// Resets the peak resident size (proc(5), clear_refs) and returns the current one.
 fn begin_peak(node: &Node) -> u64 {
     fs::write(format!("/proc/{}/clear_refs", node.process.pid().unwrap()), "5").unwrap();
     memory_kib(node, "VmRSS:")

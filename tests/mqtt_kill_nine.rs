@@ -1,6 +1,7 @@
-//! kill -9 of the gateway at random moments while devices publish with QoS 1 and 2 and others subscribe, with the Pulsar
-//! broker killed too now and then: what was acknowledged is in the topic, as Pulsar's own client sees it, QoS 2 once; and
-//! a subscriber with a session gets QoS 2 exactly once.
+//! Kills the gateway, and sometimes Pulsar, at random moments while MQTT devices publish with QoS 1 and 2.
+//!
+//! Every acknowledged message must be in the topic, as seen by Pulsar's own client. QoS 2 messages must reach the topic
+//! and persistent subscribers exactly once.
 //!
 //! `TIDEGATE_TEST_KILL_ROUNDS=60 TIDEGATE_TEST_KILL_PAUSE_MS=4000 TIDEGATE_TEST_KILL_RATE=3000
 //! cargo test --test end_to_end mqtt_kill_nine -- --nocapture` is the long version.
@@ -30,19 +31,23 @@ const ROUNDS_IN_CI: u64 = 6;
 const PAUSE_MS_IN_CI: u64 = 1200;
 const RATE_IN_CI: u64 = 2000;
 
-/// The Pulsar broker is killed in every so-manieth round (0: never), and so not in CI, where `kill_nine` does it. A kill under full load now and
-/// then leaves Pulsar 4.0.7 a ledger that it cannot recover ("Error while recovering ledger error code: -10", seen
-/// once in a campaign here): then the gateway keeps everything, retries and says so, and nothing can be counted.
+/// Rounds between kills of the Pulsar broker (0: never). CI runs fewer rounds and leaves this to `kill_nine`.
+///
+/// A kill under full load occasionally leaves Pulsar 4.0.7 with a ledger that it cannot recover ("Error while
+/// recovering ledger error code: -10", seen once in a long run). The gateway then keeps its events, retries and reports
+/// the error, but the test cannot count anything.
 const BROKER_EVERY: u64 = 10;
 const READY: Duration = Duration::from_secs(60);
 
-/// In the campaign more than this wait for a subscriber: the devices pause. Well below `max_queued`, beyond which messages are dropped.
+/// Devices pause when a subscriber lags by more than this many messages. Well below `max_queued`, where messages are
+/// dropped.
 const LAG_MAX: u64 = 20_000;
 
-/// Every so-manieth device sometimes asks for a new session. Even: those are of 5.0, where that one is kept as well.
+/// Every nth device sometimes requests a clean start. Must be even: those devices use MQTT 5.0, where the new session
+/// is persistent too.
 const FORGETFUL: u64 = 4;
 
-/// Retained messages make every tidying of the journal take a while, so that kills hit it.
+/// Retained messages slow down journal compaction, so that kills hit it.
 const RETAINED: u32 = 1500;
 
 struct Gateway {
@@ -140,7 +145,7 @@ async fn acknowledged_messages_survive_kill_nine_and_qos_2_comes_once() {
     assert_eq!(gateway.retained().await, RETAINED as usize, "{}", context());
 }
 
-/// One fault, of some kind; how often the gateway was killed for it.
+/// Injects one fault and returns how often the gateway was killed.
 async fn disturb(edge: &mut Tidegate, broker: &Broker, round: u64, random: &mut Random) -> u64 {
     let pause = crate::support::setting("TIDEGATE_TEST_KILL_PAUSE_MS", PAUSE_MS_IN_CI);
     tokio::time::sleep(Duration::from_millis(random.below(pause))).await;
@@ -152,7 +157,7 @@ async fn disturb(edge: &mut Tidegate, broker: &Broker, round: u64, random: &mut 
     }
     let mut kills = 1;
     edge.kill9();
-    // Also while it starts, restores its state and writes its first records.
+    // Also kill it during startup, recovery and its first writes.
     for _ in 0..random.below(3) {
         edge.restart();
         tokio::time::sleep(Duration::from_millis(random.below(600))).await;
@@ -170,7 +175,7 @@ async fn disturb(edge: &mut Tidegate, broker: &Broker, round: u64, random: &mut 
     kills
 }
 
-/// The devices' side in numbers.
+/// Message counts as seen by the devices.
 #[derive(Debug, Default)]
 struct Summary {
     offered: u64,
@@ -198,18 +203,18 @@ impl Summary {
     }
 }
 
-/// Everything from `missing` on but `repeated_qos_1` must be 0.
+/// All fields from `missing` on must be 0.
 #[derive(Debug, Default)]
 struct Verdict {
     acknowledged_qos_1: u64,
     acknowledged_qos_2: u64,
-    /// Never answered and arrived nevertheless; may be.
+    /// Messages that arrived without being acknowledged, which is allowed.
     unanswered_arrived: u64,
-    /// May be.
+    /// Duplicates, which QoS 1 allows.
     repeated_qos_1: u64,
     missing: u64,
     doubled_qos_2: u64,
-    /// One sequence number of an outbox twice: then it is the uplink that repeats.
+    /// Repeated outbox sequence numbers, which point to the uplink as the cause.
     sequences_twice: u64,
     out_of_order: u64,
     unknown: u64,
@@ -227,8 +232,8 @@ impl Verdict {
         }
     }
 
-    /// `arrived`: numbers of one device's messages in the order of arrival. `line`: those of the same line, by their QoS,
-    /// are in order. `copy`: what tells the arrival at an index from another one of the same message.
+    /// Checks one device's messages. `arrived` lists their numbers in arrival order. `line` maps a QoS to the group
+    /// within which order is required. `copy` describes an arrival, to distinguish duplicates.
     fn device(
         &mut self,
         device: usize,
@@ -272,7 +277,7 @@ impl Verdict {
     }
 }
 
-/// What is in the topic against what the devices know.
+/// Compares the topic with the devices' records.
 fn judge(ledger: &Ledger, seen: &[Seen]) -> Verdict {
     let mut verdict = Verdict::default();
     let mut by_key: HashMap<&str, Vec<&Seen>> = HashMap::new();
@@ -298,8 +303,8 @@ fn judge(ledger: &Ledger, seen: &[Seen]) -> Verdict {
     verdict
 }
 
-/// Two of one message differ in their sequence if it was stored twice, and in the id before its hyphen if that was for two
-/// sessions.
+/// Describes one copy of a message. Copies differ in sequence number if stored twice, and in the ID prefix if stored by
+/// two sessions.
 fn copy(seen: &Seen) -> String {
     format!("{} with sequence {} of {} in {}", seen.id, seen.seq, seen.stream, seen.topic)
 }
@@ -309,14 +314,14 @@ fn judge_downstream(ledger: &Ledger, received: &Received) -> Verdict {
     let nothing = Vec::new();
     for (&device, known) in ledger {
         let arrived = received.messages.get(&device).unwrap_or(&nothing);
-        // MQTT 5.0 §4.6: in order are those with the same QoS.
+        // MQTT 5.0 §4.6: only messages with the same QoS are ordered.
         let copy = |at: usize| format!("number {} of its messages", at + 1);
         verdict.device(device, &known.acknowledged, arrived, usize::from, copy);
     }
     verdict
 }
 
-/// Acknowledged messages that a subscriber has not got.
+/// Counts acknowledged messages that a subscriber has not received.
 fn missing_downstream(ledger: &Ledger, received: &BTreeMap<usize, Vec<u32>>) -> usize {
     let missing = ledger.iter().map(|(device, known)| {
         let mut acknowledged = known.acknowledged.clone();
@@ -328,8 +333,8 @@ fn missing_downstream(ledger: &Ledger, received: &BTreeMap<usize, Vec<u32>>) -> 
     missing.sum()
 }
 
-/// The gateway may be killed between the new session and the answer that tells of it: a device that then went on with the old one
-/// would double messages itself.
+/// The gateway may be killed between creating a session and sending CONNACK. A device that then resumed its old session
+/// would cause duplicates itself.
 #[tokio::test]
 async fn a_device_asks_for_a_new_session_until_it_hears_of_one_and_forgets_the_old_one() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

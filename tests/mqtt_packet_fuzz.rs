@@ -1,6 +1,6 @@
-//! The MQTT decoder under damaged packets: it never panics, never hangs, and what it lets through is what the standards allow.
+//! Fuzzes the MQTT decoder: it must not panic or hang, and may only accept packets that the standards allow.
 //!
-//! `TIDEGATE_FUZZ_CASES` sets how many; a failure names the seed and the number that repeat it.
+//! `TIDEGATE_FUZZ_CASES` sets the number of cases. A failure prints the seed and case number that reproduce it.
 
 use std::time::Instant;
 
@@ -14,13 +14,13 @@ use mqtt_protocol_core::mqtt::result_code::MqttError;
 use tidegate_mqtt::packet::decode::FILTERS_MAX;
 use tidegate_mqtt::packet::{Decoder, Packet, PacketError, Properties, Publish, QoS, Version, encode};
 
-/// Smaller than some of the damaged packets claim to be.
+/// Packet size limit, smaller than the declared length of some mutated packets.
 const MAX_PACKET: u32 = 4_096;
 
-/// Rules that 100,000 cases must break at least once: nearly all that there are.
+/// Number of distinct protocol rules that 100,000 cases must violate; nearly all of them.
 const RULES: usize = 40;
 
-/// What a client's bytes came to, with the bytes of each packet.
+/// Result of decoding a client's input, with the raw bytes of each packet.
 #[derive(Debug, PartialEq)]
 struct Outcome {
     packets: Vec<(Packet, Vec<u8>)>,
@@ -28,7 +28,7 @@ struct Outcome {
     left: usize,
 }
 
-/// Names the case when a check or the decoder panics.
+/// Prints the seed and case number when a check or the decoder panics.
 struct Named(u64, u64);
 
 impl Drop for Named {
@@ -54,7 +54,7 @@ fn damaged_packets_are_refused_or_valid() {
         accepted += outcome.packets.len() as u64;
         if let Some(error) = outcome.error {
             refused += 1;
-            // Sizes are in the sentence; it is one rule all the same.
+            // Strip the size from the message so that it counts as one rule.
             let rule = error.what.trim_start_matches(|c: char| c.is_ascii_digit()).to_owned();
             *reasons.entry((error.reason.0, rule)).or_insert(0u64) += 1;
         }
@@ -68,7 +68,7 @@ fn damaged_packets_are_refused_or_valid() {
     assert!(cases < 10_000 || (accepted > cases / 2 && refused > cases / 2), "the mutator misses its aim");
 }
 
-/// The seeds themselves go through, so that what is damaged was valid.
+/// Ensures that mutations start from valid packets.
 #[test]
 fn the_seeds_are_valid() {
     for v5 in [false, true] {
@@ -153,7 +153,7 @@ fn take(decoder: &mut Decoder, buffer: &mut BytesMut, outcome: &mut Outcome) {
     }
 }
 
-/// The rules that a decoded packet itself shows to be kept.
+/// Asserts the protocol rules that can be checked on a decoded packet.
 fn allowed(packet: &Packet, version: Version) {
     match packet {
         Packet::Connect(connect) => {
@@ -226,7 +226,7 @@ fn topic(name: &str) {
     assert!(!name.contains(['+', '#']), "a wildcard in {name:?}");
 }
 
-/// Encoded and decoded again it is the same packet.
+/// Asserts that the packet survives an encode and decode round trip.
 fn again(packet: &Packet, version: Version) {
     if let Packet::Auth(_) = packet {
         return; // the method is not kept
@@ -242,12 +242,12 @@ fn again(packet: &Packet, version: Version) {
     assert!(buffer.is_empty());
 }
 
-/// The mqtt-protocol-core crate takes it as well.
+/// Asserts that the mqtt-protocol-core crate also accepts the packet.
 fn witness(packet: &[u8], version: Version) {
     let header = 2 + packet[1..].iter().take_while(|b| **b & 0x80 != 0).count();
     let (flags, mut body) = (packet[0] & 0x0F, packet[header..].to_vec());
     if let (Version::V311, 1, Some(level)) = (version, packet[0] >> 4, body.get_mut(6)) {
-        *level &= 0x7F; // the crate knows no bridges
+        *level &= 0x7F; // the crate does not support the bridge bit
     }
     let body = &body[..];
     let shared = CrateArc::from(body);
@@ -272,7 +272,7 @@ fn witness(packet: &[u8], version: Version) {
         (Version::V5, 10) => v5_0::Unsubscribe::parse(body).map(|p| p.1),
         (Version::V5, 14) => v5_0::Disconnect::parse(body).map(|p| p.1),
         (Version::V5, 15) => v5_0::Auth::parse(body).map(|p| p.1),
-        _ => Ok(body.len()), // PINGREQ, 3.1.1's DISCONNECT: the crate does not look
+        _ => Ok(body.len()), // PINGREQ and 3.1.1 DISCONNECT: the crate does not check them
     };
     match parsed {
         Ok(taken) => assert_eq!(taken, body.len(), "the crate leaves bytes of {packet:02x?}"),
@@ -282,7 +282,7 @@ fn witness(packet: &[u8], version: Version) {
     }
 }
 
-/// What the crate refuses and 5.0 allows, or we answer in another way.
+/// Returns whether the crate rejects a packet that MQTT 5.0 allows or that we reject at a later stage.
 fn known_difference(kind: u8, body: &[u8], version: Version) -> bool {
     match kind {
         // A password without a user name (§3.1.2.9).

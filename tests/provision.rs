@@ -34,7 +34,7 @@ fn a_second_run_finds_nothing_to_do() {
     for namespace in ["telemetry", "control", "reports", "rollouts", "models"] {
         assert_eq!(api.namespace_deduplication("twice", namespace).unwrap(), Some(true), "{namespace}");
     }
-    // The log is kept for ever, reports are not; topics that appear by themselves have no partitions.
+    // The log has unlimited retention, reports do not; auto-created topics are not partitioned.
     let policies = |namespace: &str| before["namespaces"][format!("twice/{namespace}")].clone();
     let kept =
         |minutes: i64, megabytes: i64| json!({ "retentionTimeInMinutes": minutes, "retentionSizeInMB": megabytes });
@@ -53,7 +53,7 @@ fn a_second_run_finds_nothing_to_do() {
 
 #[test]
 fn a_dry_run_prints_the_plan_and_changes_nothing() {
-    let broker = Broker::start_with(Options { name: Some("dry"), ..Options::default() }); // of its own: other tests would change what is compared
+    let broker = Broker::start_with(Options { name: Some("dry"), ..Options::default() }); // dedicated broker: other tests would change the compared state
     let config = config_for(&broker, "dry");
     let api = api(&broker);
     let empty = everything(&api);
@@ -96,12 +96,12 @@ fn partitions_grow_with_their_subscription_and_never_shrink() {
     let before = everything(&api)["topics"].clone();
     let (error, code) = failure(&config);
     assert!(error.contains("lane \"telemetry\" has 5 partitions at shared and 3 in the configuration"), "{error}");
-    assert!(error.contains("Set partitions = 5"), "{error}");
+    assert!(error.contains("set partitions = 5"), "{error}");
     assert_eq!(code, 64);
     assert_eq!(only("grow", &everything(&api)["topics"]), only("grow", &before), "nothing may change before an error");
 }
 
-/// The entries of one tenant: other tests work beside this one.
+/// Returns one tenant's topics, because other tests share the broker.
 fn only(tenant: &str, topics: &Value) -> Vec<String> {
     let prefix = format!("persistent://{tenant}/");
     topics.as_object().unwrap().keys().filter(|k| k.starts_with(&prefix)).cloned().collect()
@@ -129,12 +129,12 @@ fn weaker_settings_are_raised_and_stronger_ones_left_alone() {
     let text = provision(&config_for(&broker, "mixed"), false).unwrap();
     assert!(text.contains("turn deduplication on in mixed/telemetry"), "{text}");
     assert!(
-        text.contains("raise retention of mixed/telemetry from for ever up to 1 MiB to for ever up to 10 GiB"),
+        text.contains("raise retention of mixed/telemetry from forever up to 1 MiB to forever up to 10 GiB"),
         "{text}"
     );
-    assert!(text.contains("note: shared: mixed/telemetry keeps for ever up to 10 GiB"), "{text}");
+    assert!(text.contains("note: shared: mixed/telemetry keeps forever up to 10 GiB"), "{text}");
     assert!(
-        text.contains("warning: shared: mixed/telemetry drops events that nobody has consumed after 60 s"),
+        text.contains("warning: shared: mixed/telemetry drops unconsumed events after 60 s"),
         "{text}"
     );
     assert!(text.contains("create subscription tidegate-cloud on telemetry-partition-3,"), "{text}");
@@ -228,7 +228,7 @@ fn nothing_is_changed_when_one_of_the_clusters_cannot_be_reached() {
     config.clusters = vec![at("shared", &broker.admin_url()), at("away", "http://127.0.0.1:1")];
     config.pulsar.clusters = vec!["shared".into(), "away".into()];
     let (error, code) = failure(&config);
-    assert!(error.starts_with("cluster away: http://127.0.0.1:1/"), "{error}");
+    assert!(error.starts_with("cannot access cluster away: cannot reach the Pulsar admin API at http://127.0.0.1:1/"), "{error}");
     assert_eq!(code, 75);
     let api = api(&broker);
     assert_eq!(api.get::<Value>("tenants/half").unwrap(), None);
@@ -246,7 +246,7 @@ fn a_cluster_that_is_still_starting_is_waited_for() {
     assert!(begun.elapsed() >= Duration::from_secs(2), "gave up early");
     assert_eq!(error.exit_code(), 75);
     let text = String::from_utf8(out).unwrap();
-    assert_eq!(text.matches("waiting for standalone: http://127.0.0.1:1/").count(), 1, "said once: {text}");
+    assert_eq!(text.matches("waiting for standalone: cannot reach the Pulsar admin API at http://127.0.0.1:1/").count(), 1, "said once: {text}");
 }
 
 /// HS256 over `{"sub":"admin"}` and `{"sub":"nobody"}` with the key below.
@@ -254,7 +254,7 @@ const ADMIN: &str = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhZG1pbiJ9.sGPzqX0VjU4tKQWYi
 const NOBODY: &str = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJub2JvZHkifQ.OE-0HZjNYALXnnaiMaRzB0nsHPZ2cTfh3_V-FpGG0uo";
 const KEY: &str = "data:;base64,YSBrZXkgZm9yIHRlc3RzIG9ubHksIDMyIGJ5dGVzISE=";
 
-/// A broker with TLS, tokens, and Pulsar's own defaults for what it remembers of producers.
+/// Starts a broker with TLS, tokens and Pulsar's default deduplication limits.
 fn guarded(dir: &Path) -> Broker {
     let conf = [
         "authenticationEnabled=true",
@@ -292,7 +292,7 @@ fn a_guarded_cluster_wants_its_authority_and_a_superusers_token() {
     expect(&config, &["UnknownIssuer", "set ca_file"]);
     config.pulsar.ca_file = Some(dir.path().join("ca.pem"));
     config.pulsar.admin = broker.admin_tls_url().replace("127.0.0.1", "localhost");
-    expect(&config, &["localhost", "write a name in `admin` that the certificate carries"]);
+    expect(&config, &["localhost", "use a host name in `admin` that the certificate lists"]);
     config.pulsar.admin = broker.admin_tls_url();
     expect(&config, &["HTTP 401", "set token_file to a superuser's"]);
     let secret = tidegate_config::edge::Secret::new;
@@ -305,18 +305,18 @@ fn a_guarded_cluster_wants_its_authority_and_a_superusers_token() {
     std::fs::write(&token_file, ADMIN).unwrap();
     config.pulsar.token_file = Some(token_file); // wins over the token
     let text = provision(&config, false).unwrap();
-    assert!(text.contains("warning: guarded: the broker forgets a gateway that is away for 360 minutes"), "{text}");
+    assert!(text.contains("warning: guarded: the broker forgets a gateway that is offline for 360 minutes"), "{text}");
     assert!(text.contains("warning: guarded: the broker remembers 10000 producers per topic"), "{text}");
     assert!(provision(&config, false).unwrap().contains("nothing to do"));
 
-    // The plain port of the same broker, with https only in the habit of the fingers; and TLS where plain was written.
+    // Plain HTTP to the broker's TLS port.
     config.pulsar.admin = broker.admin_tls_url().replace("https:", "http:");
     let (error, code) = failure(&config);
     assert!(error.contains("if this port speaks TLS, write https://"), "{error}");
     assert_eq!(code, 75);
 }
 
-/// The admin interface of `to`, which refuses the first `n` tenants as a broker does that has just started.
+/// Proxies the admin API at `to`, rejecting the first `n` tenant requests like a broker that has just started.
 fn just_starting(to: &str, n: usize) -> String {
     let to = to.strip_prefix("http://").unwrap().to_owned();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,5 +1,5 @@
-//! A running gateway whose configuration changes, with the real binary and a real broker: what can take effect at a
-//! SIGHUP does, connections stay, and no event is lost on the way.
+//! Tests configuration reloads with the real binary and a real broker. Changes apply on SIGHUP where possible,
+//! connections stay open, and no event is lost.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ impl Edge {
         Self::start_at([127, 0, 0, 1], rest)
     }
 
-    /// `address`: where it listens for MQTT.
+    /// Starts a gateway that listens for MQTT on `address`.
     fn start_at(address: [u8; 4], rest: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mqtt = SocketAddr::from((address, free_port()));
@@ -39,12 +39,12 @@ impl Edge {
         process.wait_ready(SOON);
         let file = dir.path().join("edge.toml");
         assert!(file.exists(), "the file that is changed is the one that is read");
-        // What the harness has added stays.
+        // Keep the settings that the harness added.
         let head = std::fs::read_to_string(&file).unwrap().replace(rest, "");
         Self { process, mqtt, file, head, dir }
     }
 
-    /// Writes the file anew, asks for it to be read, and waits until the log says so.
+    /// Rewrites the file, sends SIGHUP and waits until the log contains `said`.
     fn reload(&mut self, rest: &str, said: &str) {
         std::fs::write(&self.file, format!("{}{rest}", self.head)).unwrap();
         self.hang_up(said);
@@ -78,10 +78,10 @@ fn config(lanes: &str, url: &str, tenant: &str) -> String {
 const ONE: &str = "[[lane]]\nname = \"telemetry\"\n";
 const TWO: &str =
     "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\nmqtt = [\"+/alarm\"]\n[[lane]]\nname = \"telemetry\"\n";
-/// Nothing listens there.
+/// An address where nothing listens.
 const NOWHERE: &str = "pulsar://127.0.0.1:9";
 const RELOADED: &str = "configuration reloaded";
-const WRONG: &str = "the configuration is wrong; the one before stays in effect";
+const WRONG: &str = "the configuration file is invalid; keeping the previous configuration";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lanes_mappings_and_the_uplink_change_under_connections_that_stay() {
@@ -99,30 +99,30 @@ async fn lanes_mappings_and_the_uplink_change_under_connections_that_stay() {
     assert_eq!(edge.post("d", "fire.alarm", 1)["lane"], "telemetry");
     assert_eq!(edge.lane("telemetry")["backlog_events"], 2);
 
-    // Another broker: what waits goes there.
+    // The backlog goes to the new broker.
     edge.reload(&config(ONE, &url, tenant), RELOADED);
     edge.process.wait_drained(SOON);
 
-    // Another lane: new events of its types and topics go there, at once and over the same connection.
+    // A new lane immediately gets matching events, also from existing connections.
     edge.reload(&config(TWO, &url, tenant), RELOADED);
     client.publish_and_wait("d/alarm", "{}").await;
     assert_eq!(edge.post("d", "fire.alarm", 2)["lane"], "alarms");
     assert_eq!(edge.post("d", "reading", 3)["lane"], "telemetry");
     edge.process.wait_drained(SOON);
 
-    // A mistake changes nothing and says what it is.
+    // An invalid file changes nothing, and the error is logged.
     edge.reload(&config(TWO, &url, tenant).replace("retry_max", "retry_mux"), WRONG);
     assert!(edge.process.log().contains("retry_mux"), "{}", edge.process.log_tail());
     assert_eq!(edge.post("d", "fire.alarm", 4)["lane"], "alarms");
 
-    // What needs a restart is named, the rest takes effect.
+    // Keys that need a restart are logged; the rest takes effect.
     let local = config(TWO, &url, tenant)
         + "[[mapping]]\ntopic = \"local/#\"\nupstream = false\n[outbox]\ndedup_window = \"30s\"\n";
     edge.reload(&local, "outbox.dedup_window");
     client.publish_and_wait("local/alarm", "{}").await;
     edge.process.wait_drained(SOON);
 
-    // The lane is gone, its backlog is not: neither at once nor after a kill -9.
+    // A removed lane keeps its backlog, also after kill -9.
     edge.reload(&config(TWO, NOWHERE, tenant), RELOADED);
     assert_eq!(edge.post("d", "fire.alarm", 5)["lane"], "alarms");
     edge.reload(&config(ONE, NOWHERE, tenant), RELOADED);
@@ -166,7 +166,7 @@ async fn the_log_level_follows_and_a_bridge_comes_and_goes() {
     assert!(status["bridges"].get("plc").is_none(), "{status}");
 }
 
-/// The address of before is in use until a restart, and the default for the new one lets everybody in.
+/// The old listen address stays in use until a restart, while the default for the new one would admit everyone.
 #[test]
 fn a_file_that_no_longer_says_who_may_come_in_opens_no_running_gateway() {
     let mut edge = Edge::start_at([0, 0, 0, 0], "[identity]\nmode = \"required\"\n");
@@ -177,7 +177,7 @@ fn a_file_that_no_longer_says_who_may_come_in_opens_no_running_gateway() {
     };
     assert!(is_refused(&edge));
     edge.head = edge.head.replace("0.0.0.0", "127.0.0.1");
-    edge.reload("", "without identity.mode everybody would be let in");
+    edge.reload("", "without identity.mode, the current listen addresses would admit every client");
     assert!(is_refused(&edge));
     std::fs::write(&edge.file, "").unwrap();
     edge.hang_up(WRONG);

@@ -1,6 +1,5 @@
-//! What the real binary tells a service manager that listens as systemd does: when it takes events, while it reads its
-//! configuration again, that it is alive also while its disk is not, and when it stops. With systemd itself:
-//! deploy/check-systemd.sh.
+//! Tests the binary's systemd notifications: ready, reloading, stopping, and the watchdog while the disk hangs.
+//! deploy/check-systemd.sh tests with systemd itself.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -11,12 +10,12 @@ use crate::support::ports::free_port;
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// A manager and its one service.
+/// A fake service manager and the service that it runs.
 struct Manager {
     socket: UnixDatagram,
     service: Child,
     http: String,
-    /// Everything that was heard.
+    /// All notifications received so far.
     heard: Vec<String>,
 }
 
@@ -42,7 +41,7 @@ impl Manager {
         Self { socket, service, http, heard: Vec::new() }
     }
 
-    /// Waits for a message that begins so.
+    /// Waits for a notification with this prefix.
     fn hears(&mut self, beginning: &str) -> String {
         let end = Instant::now() + SOON;
         while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
@@ -63,7 +62,7 @@ impl Manager {
     }
 }
 
-/// Posts an event, and waits for its answer for as long as that takes.
+/// Posts an event and waits for the response without a timeout.
 fn post(http: &str) -> u16 {
     let request = ureq::post(format!("http://{http}/v1/devices/d/events")).header("content-type", "application/json");
     request.send("{\"n\":1}").unwrap().status().as_u16()
@@ -81,9 +80,9 @@ fn a_manager_is_told_of_start_reload_life_and_stop() {
     let dir = tempfile::tempdir().unwrap();
     let mut manager = Manager::start(dir.path(), &dir.path().join("data"), 3);
     manager.hears("READY=1");
-    assert!(manager.heard.iter().any(|m| m == "STATUS=takes events; nothing waits; no uplink is configured"));
+    assert!(manager.heard.iter().any(|m| m == "STATUS=accepting events; no backlog; no uplink is configured"));
     assert_eq!(post(&manager.http), 202, "ready means that events are taken");
-    manager.hears("STATUS=takes events; 1 event waits (1 KiB); no uplink is configured");
+    manager.hears("STATUS=accepting events; 1 event waiting (1 KiB); no uplink is configured");
     manager.signal("-HUP");
     let reloading = manager.hears("RELOADING=1\nMONOTONIC_USEC=");
     assert!(reloading.rsplit('=').next().unwrap().parse::<u64>().unwrap() > 0);
@@ -101,11 +100,11 @@ fn metric(http: &str, name: &str) -> f64 {
     value.unwrap_or_else(|| panic!("no {name} in {text}"))
 }
 
-/// An ext4 in a file, which can be made to hang as a disk does.
+/// An ext4 image that can be frozen to simulate a hanging disk.
 struct Disk(PathBuf);
 
 impl Disk {
-    /// `None` with the reason on standard error where this user may not.
+    /// Returns `None` and prints the reason if this user may not mount.
     fn mount(dir: &Path) -> Option<Self> {
         let (image, at) = (dir.join("disk.img"), dir.join("disk"));
         std::fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
@@ -115,14 +114,14 @@ impl Disk {
         mounted.then_some(Self(at))
     }
 
-    /// From here on whoever writes waits in the kernel.
+    /// Makes all writes block in the kernel.
     fn freeze(&self) -> Frozen<'_> {
         assert!(run("fsfreeze", &["--freeze", self.0.to_str().unwrap()]));
         Frozen(&self.0)
     }
 }
 
-/// Thaws when dropped: a process that waits cannot be ended before.
+/// Thaws the file system when dropped; a blocked process cannot be killed before that.
 struct Frozen<'a>(&'a Path);
 
 impl Drop for Frozen<'_> {
@@ -149,7 +148,7 @@ fn run(program: &str, args: &[&str]) -> bool {
 #[test]
 fn a_cloud_whose_sink_has_no_disk_yet_asks_to_be_started_again() {
     let dir = tempfile::tempdir().unwrap();
-    // Below a file nobody can make a directory, not even root.
+    // Not even root can create a directory below a file.
     let (disk, config) = (dir.path().join("disk"), dir.path().join("cloud.toml"));
     std::fs::write(&disk, "").unwrap();
     let (http, events) = (free_port(), disk.join("events"));
@@ -178,7 +177,7 @@ fn a_gateway_asks_to_be_started_again_while_a_file_of_its_configuration_is_not_t
     std::fs::write(&config, &text).unwrap();
     let (code, _, said) = start();
     assert!(code == 75 && said.contains("ca.pem cannot be read"), "{code}: {said}");
-    // What only an editor can mend is tried once.
+    // An error in the file itself is permanent and must not cause restarts.
     std::fs::write(&config, text + "windw = 1\n").unwrap();
     assert_eq!(start().0, 64);
 }
@@ -197,10 +196,11 @@ fn a_disk_that_hangs_is_told_and_no_reason_to_restart() {
     let answer = std::thread::scope(|scope| {
         let (http, since) = (manager.http.clone(), Instant::now());
         let waiting = scope.spawn(move || post(&http));
-        manager.hears("STATUS=the disk does not answer: commit of lane");
-        // The runtime's turns take half a second here.
+        manager.hears("STATUS=the disk is not responding: commit of lane");
+        // One runtime tick takes half a second here.
         assert!(metric(&manager.http, "tidegate_oldest_work_seconds") > 0.7);
-        // Half of the watchdog's time is what a deadlock gets. After all of it the process is still said to be alive.
+        // A deadlock is detected after half the watchdog period. A hanging disk must not stop the pings even after a
+        // full period.
         while since.elapsed() < Duration::from_secs(7) {
             manager.hears("WATCHDOG=1");
         }
@@ -208,7 +208,7 @@ fn a_disk_that_hangs_is_told_and_no_reason_to_restart() {
         waiting.join().unwrap()
     });
     assert_eq!(answer, 202, "what waited is answered when the disk is back");
-    manager.hears("STATUS=takes events; 2 events wait");
+    manager.hears("STATUS=accepting events; 2 events waiting");
     assert!(!manager.heard.iter().any(|message| message.contains("stuck")), "{:?}", manager.heard);
     manager.signal("-TERM");
     assert!(manager.service.wait().unwrap().success());

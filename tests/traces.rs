@@ -1,5 +1,5 @@
-//! A trace from the device to the file, across real processes and a real broker. In builds with the feature `otlp` also what
-//! Tidegate adds to it, as OpenTelemetry's own messages say it.
+//! Tests trace propagation from device to file across real processes and a real broker. With the `otlp` feature, also
+//! checks Tidegate's spans, decoded with OpenTelemetry's own types.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,13 +15,13 @@ use crate::support::{eventually, system, topic};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What devices say.
+/// `traceparent` values sent by the devices.
 const HTTP: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const OWN: &str = "00-11111111111111111111111111111111-2222222222222222-01";
 const MQTT: &str = "00-33333333333333333333333333333333-4444444444444444-01";
 const UNRECORDED: &str = "00-55555555555555555555555555555555-6666666666666666-00";
 
-/// By the event's id, the trace that its device has named.
+/// Event IDs with the `traceparent` that their device sent.
 const EVENTS: [(&str, &str); 4] = [("header", HTTP), ("own", OWN), ("mqtt", MQTT), ("unrecorded", UNRECORDED)];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,7 +70,7 @@ async fn an_event_has_one_trace_from_its_device_to_the_file() {
     }
 }
 
-/// Each event by another way.
+/// Sends each event with a different way of passing its trace context.
 fn send(edge: &Tidegate, mqtt: u16) {
     let event =
         |id: &str, more: &str| format!(r#"{{"specversion":"1.0","id":"{id}","source":"urn:d","type":"t"{more}}}"#);
@@ -92,7 +92,7 @@ fn send(edge: &Tidegate, mqtt: u16) {
     assert!(sent.unwrap().success());
 }
 
-/// Of each recorded trace there is one span for each step, the child of the one before.
+/// Asserts that each sampled trace has one span per step, each a child of the previous one.
 fn check(spans: &[Span], messages: &BTreeMap<String, BTreeMap<String, String>>) {
     assert_eq!(spans.len(), 9, "{spans:#?}");
     for (id, traceparent) in EVENTS.into_iter().filter(|(id, _)| *id != "unrecorded") {

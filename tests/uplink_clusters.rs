@@ -1,5 +1,5 @@
-//! Two clusters that know nothing of each other: events go to the second while the first is away, and back; each is at one of them
-//! at least, no cluster has one twice, and each device's are in order at both.
+//! Tests failover and failback between two independent clusters. Each event reaches at least one cluster, no cluster
+//! has duplicates, and each device's events are in order in both.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +14,7 @@ use tidegate_config::edge::Standby;
 const TOPIC: &str = "persistent://two/telemetry/telemetry";
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// What a cluster has, as the events' numbers by device, in the order of arrival.
+/// Returns a cluster's event numbers by device, in arrival order.
 fn stored(broker: &Broker) -> BTreeMap<String, Vec<u64>> {
     let mut by_device: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for message in topic::read(&broker.service_url(), TOPIC, 0) {
@@ -43,8 +43,8 @@ async fn events_go_to_the_second_cluster_while_the_first_is_away() {
     config.uplink.cluster = "east".to_owned();
     config.uplink.standby = vec![Standby { cluster: "west".to_owned(), url: west.service_url() }];
     (config.uplink.fail_over_after, config.uplink.fail_back_after) = (Duration::from_secs(3), Duration::from_secs(3));
-    // What it does is in tests/cluster_lost.rs; without, next to nothing is sent twice.
-    config.uplink.repeat_last = Duration::ZERO;
+    // Resending is tested in tests/cluster_lost.rs; without it, almost nothing is sent twice.
+    config.uplink.failover_resend = Duration::ZERO;
     let mut edge = Edge::start(config);
     edge.append(1000, 10, 100).await;
     settled(&edge, "east").await;
@@ -70,7 +70,7 @@ async fn events_go_to_the_second_cluster_while_the_first_is_away() {
         }
     }
     assert!(seen[1..].iter().all(|times| *times > 0), "each has arrived");
-    // Only what was under way to the first when it died can be at both.
+    // Only events in flight when the first cluster died can be in both.
     assert!(seen[1..=1000].iter().chain(&seen[at_west as usize + 1..]).all(|times| *times == 1));
 }
 

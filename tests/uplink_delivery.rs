@@ -1,4 +1,4 @@
-//! The uplink against a real broker: nothing is lost, doubled or out of order, whatever happens to the connection.
+//! Tests the uplink against a real broker: connection faults do not lose, duplicate or reorder events.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Connections cut at random and a broker killed with -9, under load: every event once and in order.
+//! Tests that every event arrives once and in order under load, despite random connection cuts and kill -9 of the
+//! broker.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ async fn cut_connections_and_a_killed_broker_cost_no_event_and_double_none() {
     broker.create_namespace("faults/telemetry");
     broker.create_partitioned_topic(&format!("faults/{TOPIC}"), 4);
     let mut config = config(&broker.service_url(), "faults");
-    // Small batches: more of them are in flight when the connection goes.
+    // With small batches, more of them are in flight when the connection drops.
     config.uplink.batch_events = 50;
     let mut edge = Edge::start(config);
     let (mut cuts, mut killed) = (0, false);
@@ -29,7 +30,7 @@ async fn cut_connections_and_a_killed_broker_cost_no_event_and_double_none() {
         if edge.appended < EVENTS && edge.appended < edge.confirmed() + 3 * EVENTS / CUTS {
             edge.append(1_000, 50, 200).await;
         }
-        // By progress, not by the clock: the same on a slow machine. Each cut meets a connection that works.
+        // Cut by progress rather than time, so that each cut hits a working connection even on a slow machine.
         if edge.counter("connects") > cuts && edge.confirmed() >= cut_after && cuts < CUTS {
             proxy.cut();
             cuts += 1;
@@ -64,17 +65,17 @@ async fn a_link_that_goes_silent_is_found_and_replaced() {
     edge.append(100, 5, 100).await;
     eventually("first events", Duration::from_secs(30), || edge.confirmed(), |c| *c == 100).await;
     proxy.silence(true);
-    // More than a batch: what the link could carry is not waited for.
+    // More than a batch: the timeout must not include the time to transmit it.
     edge.append(2000, 5, 100).await;
     let found = |s: &Option<String>| {
         let seconds =
-            s.as_deref().and_then(|e| e.split_once("has said nothing for ")?.1.split_once(" s")?.0.parse().ok());
-        // Ten, and what a busy machine needs to look; the batch would have taken 16 more.
+            s.as_deref().and_then(|e| e.split_once("received nothing from ")?.1.split_once(" for ")?.1.split_once(" s")?.0.parse().ok());
+        // 10 s plus slack for a busy machine; waiting for the batch would add 16 s.
         seconds.is_some_and(|seconds: u64| seconds < 15)
     };
     eventually("the silence is noticed", Duration::from_secs(30), || edge.link().last_error, found).await;
     proxy.silence(false);
-    // What was half open at the broker keeps the producer's name for up to 5 s.
+    // The half-open connection holds the producer name at the broker for up to 5 s.
     eventually("delivery again", Duration::from_secs(30), || edge.confirmed(), |c| *c == 2100).await;
     edge.disconnect().await;
     let counted = count(&broker.service_url(), &format!("persistent://silent/{TOPIC}"));

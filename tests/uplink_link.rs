@@ -1,4 +1,5 @@
-//! A link that is too slow for what waits: alarms pass a backlog, which keeps its share; and a limit is kept on the wire.
+//! Tests scheduling on a slow link: alarms overtake a backlog, the backlog keeps its share, and rate limits hold on the
+//! wire.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -15,10 +16,11 @@ use tidegate_config::edge::{Compression, Lane};
 /// 1 Mbit/s.
 const LINK: u64 = 125_000;
 
-/// What lies in the link's queue at worst: a modem's is no shorter. Without a schedule every alarm would wait for so long.
+/// Maximum queuing delay of the link; a modem's is at least as long. Without scheduling, every alarm would wait this
+/// long.
 const QUEUE: Duration = Duration::from_secs(5);
 
-/// Alarms so far: one that has the id of another would not be stored.
+/// Source of unique alarm IDs, because duplicates would not be stored.
 static ALARMS: AtomicU64 = AtomicU64::new(1_000_000_000);
 
 /// Confirmed events of a lane.
@@ -33,7 +35,7 @@ fn sent(edge: &Edge, lane: &str) -> u64 {
     text.lines().find_map(|line| line.strip_prefix(&start)).map_or(0, |n| n.parse().unwrap())
 }
 
-/// Appends `n` alarms every `every` for the time `during`; how long each took from its acknowledgement to Pulsar's.
+/// Appends `n` alarms per interval `every` for `during`. Returns each alarm's latency from append to Pulsar's receipt.
 async fn alarms(edge: &Edge, n: u64, every: Duration, during: Duration) -> Vec<Duration> {
     let writer = edge.outbox.writer("alarms").unwrap();
     let (begun, mut waiting, mut took, mut due) = (Instant::now(), VecDeque::new(), Vec::new(), Instant::now());
@@ -83,12 +85,12 @@ async fn alarms_pass_a_backlog_that_keeps_its_share_and_limits_hold_on_the_wire(
     let rate = (broker.proxy().forwarded() - before) as f64 / begun.elapsed().as_secs_f64();
     let (slowest, kept) = (took.last().unwrap(), rate / (2 * LINK) as f64);
     println!("limited to 2 Mbit/s: {kept:.3} of it used, {} alarms within {slowest:?}", took.len());
-    // What a lane may send is looked at again before it sends, or a fifth to a third of the limit is not used.
+    // A lane must recheck its allowance before sending, or a fifth to a third of the limit goes unused.
     assert!((0.9..1.03).contains(&kept), "{kept} of the limit");
     assert!(*slowest < Duration::from_secs(1), "{slowest:?}");
     edge.disconnect().await;
 
-    // On a slow link that nobody has described.
+    // A slow link without a configured rate.
     config.uplink.max_rate = None;
     broker.proxy().share_line(LINK, QUEUE);
     edge.connect(&config);
@@ -111,7 +113,7 @@ async fn alarms_pass_a_backlog_that_keeps_its_share_and_limits_hold_on_the_wire(
     edge.disconnect().await;
 }
 
-/// What `/v1/status` says of the end of a backlog, while nothing changes.
+/// Checks the drain time that `/v1/status` predicts under steady conditions.
 #[test]
 fn a_backlog_is_gone_when_it_was_told_to_be() {
     const EVENTS: u64 = 16_000;

@@ -1,4 +1,4 @@
-//! TLS with a private authority, and tokens: each missing piece is named, and mended without a restart.
+//! Tests TLS with a private CA, and tokens. Each missing setting is reported and can be fixed without a restart.
 
 use std::time::Duration;
 
@@ -38,18 +38,18 @@ async fn tls_and_tokens_are_named_when_wrong_and_work_once_right() {
     says(&edge, "edge-ca.pem").await;
     let other = tempfile::tempdir().unwrap();
     std::fs::copy(&certificates(other.path(), &["localhost"])[2], &ca_file).unwrap();
-    says(&edge, "its authority is not trusted: give its certificate in uplink.ca_file").await;
+    says(&edge, "the broker's CA is not trusted: add its certificate to uplink.ca_file").await;
     std::fs::copy(&tls[2], &ca_file).unwrap();
     says(&edge, "check uplink.token_file").await;
     std::fs::write(&token_file, "not.a.token").unwrap();
     says(&edge, "check uplink.token, uplink.token_file or uplink.certificate_file").await;
     std::fs::write(&token_file, token("gateway", 3600)).unwrap();
-    says(&edge, "grant it (docs/security.md)").await;
+    says(&edge, "grant the missing permission to the token's role").await;
     std::fs::write(&token_file, token("gateway", 5)).unwrap();
     broker.admin("POST", "namespaces/secure/telemetry/permissions/gateway", r#"["produce"]"#);
     eventually("all confirmed", WITHIN, || (edge.confirmed(), edge.link()), |s| s.0 == 100).await;
 
-    // The token on the connection expires; the broker asks for it again and gets what the file holds by then.
+    // When the token expires, the broker challenges the client and gets the file's current content.
     std::fs::write(&token_file, token("gateway", 3600)).unwrap();
     let connects = edge.counter("connects");
     tokio::time::sleep(Duration::from_secs(8)).await;

@@ -1,5 +1,5 @@
-//! Pulsar's deduplication trap: the fact that the resume rule stands on, shown on a real broker with a producer that
-//! does not keep the rule; and the same situation with the uplink.
+//! Demonstrates the Pulsar deduplication trap behind the resume rule: first with a naive producer on a real broker,
+//! then with the uplink.
 
 use crate::support::broker::Broker;
 use crate::support::count::count;
@@ -14,7 +14,7 @@ use tidegate_pulsar::wire::frame::{self, Sender};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// A producer without any rule: sends what it is told.
+/// A naive producer that ignores the resume rule.
 struct Raw {
     stream: TcpStream,
     input: BytesMut,
@@ -67,7 +67,7 @@ impl Raw {
         }
     }
 
-    /// Sends a batch of the events `lowest..=highest`; the ledger and entry of the receipt.
+    /// Sends events `lowest..=highest` as one batch and returns the receipt's ledger and entry IDs.
     async fn batch(&mut self, lowest: u64, highest: u64) -> (u64, u64) {
         let sender = Sender { producer_id: 0, name: &self.name, publish_time_ms: 1 };
         let (mut entries, mut out) = (BytesMut::new(), BytesMut::new());
@@ -95,7 +95,7 @@ impl Raw {
     }
 }
 
-/// A limit of the topic that the broker does not announce, unlike its own.
+/// Sets a per-topic message size limit. Unlike the broker-wide limit, it is not announced to clients.
 async fn limit_messages(broker: &Broker, topic: &str, bytes: u64) {
     broker.admin("POST", &format!("persistent/{topic}/maxMessageSize"), &bytes.to_string());
     let applied = || broker.admin("GET", &format!("persistent/{topic}/maxMessageSize?applied=true"), "");
@@ -133,7 +133,7 @@ async fn the_uplink_in_the_same_situation_loses_nothing() {
     config.uplink.pulsar.clear();
     let mut edge = Edge::start(config.clone());
     edge.append(20, 3, 50).await;
-    // The broker has 1 to 10 from a life of this edge that died before it could move its cursor.
+    // The broker has 1 to 10 from an earlier run that crashed before it moved its cursor.
     let stream = format!("test-node.{}.telemetry", edge.outbox.incarnation());
     let partition = "persistent://rule/telemetry/telemetry-partition-0";
     let mut raw = Raw::open(&broker, partition, &stream, &format!("{stream}@standalone")).await;
@@ -148,26 +148,26 @@ async fn the_uplink_in_the_same_situation_loses_nothing() {
     assert_eq!((counted.messages, counted.distinct, counted.missing, counted.highest), (20, 20, 0, 20), "{counted:?}");
 }
 
-/// What `tidegate outbox dead …` prints for the running edge.
+/// Runs `tidegate outbox dead-letters` for the running edge and returns its output.
 fn dead(edge: &Edge, words: &[&str]) -> String {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tidegate"));
-    let out = command.args(["outbox", "dead"]).args(words).arg("--data-dir").arg(edge.dir.path()).output().unwrap();
+    let out = command.args(["outbox", "dead-letters"]).args(words).arg("--data-dir").arg(edge.dir.path()).output().unwrap();
     assert!(out.status.success(), "{words:?}: {}", String::from_utf8_lossy(&out.stderr));
     String::from_utf8(out.stdout).unwrap()
 }
 
-/// The other side of the same comparison: the broker refuses one message, and what it stores behind that can never be
-/// followed by it. The limit is the topic's own, which no client is told.
+/// Once the broker stores a later message, deduplication prevents resending a rejected one. The size limit is per
+/// topic, so clients do not learn it.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_topic_refuses_for_its_size_becomes_a_dead_letter_and_the_rest_arrives_in_order() {
     const TOPIC: &str = "limit/telemetry/telemetry";
     let (broker, within) = (Broker::shared(), std::time::Duration::from_secs(60));
     broker.create_namespace("limit/telemetry");
     broker.create_partitioned_topic(TOPIC, 2);
-    // A mistake: not even ordinary events are taken. Then all of them wait, however often they are refused.
+    // A misconfigured limit rejects even ordinary events. All of them must wait instead of being dead-lettered.
     limit_messages(&broker, TOPIC, 300).await;
     let mut config = config(&broker.service_url(), "limit");
-    config.uplink.compression = Compression::None; // it is the compressed size that counts, and these events are nothing but x
+    config.uplink.compression = Compression::None; // the limit applies to the compressed size, and these payloads compress very well
     let mut edge = Edge::start(config);
     edge.append(300, 20, 200).await;
     let told = |e: &Option<String>| e.as_deref().is_some_and(|e| e.contains("Exceed maximum message size"));
@@ -176,7 +176,7 @@ async fn what_the_topic_refuses_for_its_size_becomes_a_dead_letter_and_the_rest_
     eventually("more tries", within, || edge.counter("connects"), |n| *n > tries + 3).await;
     let letters = |edge: &Edge| edge.outbox.status()[0].dead_letters;
     assert_eq!((edge.confirmed(), letters(&edge)), (0, 0));
-    // Now batches are too large at first, and two events for good.
+    // Now full batches are too large, and two events exceed the limit on their own.
     limit_messages(&broker, TOPIC, 20_000).await;
     for size in [30_000, 25_000] {
         edge.append(1, 20, size).await;

@@ -1,5 +1,5 @@
-//! What the operator is told: every way in which a link can be wrong is said in words with the way out, loses
-//! nothing, and delivers by itself once it is mended.
+//! Tests the uplink's error messages. Each link problem is reported with a remedy and loses no events, and delivery
+//! resumes once it is fixed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -71,8 +71,8 @@ async fn wrong_addresses_are_named_and_the_next_one_is_tried() {
     for (url, words) in [
         (format!("pulsar://127.0.0.1:{nobody}"), "cannot connect to 127.0.0.1"),
         ("pulsar://no-such-host.invalid:6650".to_owned(), "cannot find the address of no-such-host.invalid"),
-        (broker.admin_url().replace("http", "pulsar"), "really Pulsar's binary port"),
-        (broker.service_url().replace("pulsar:", "pulsar+ssl:"), "check that this port speaks TLS"),
+        (broker.admin_url().replace("http", "pulsar"), "this is Pulsar's binary port"),
+        (broker.service_url().replace("pulsar:", "pulsar+ssl:"), "check that this port uses TLS"),
     ] {
         let mut config = config(&url, "address");
         let mut edge = Edge::start(config.clone());
@@ -102,10 +102,10 @@ async fn a_second_gateway_with_the_same_identity_is_fenced_until_the_first_is_go
     second.connect(&config);
     says(&second, "another process uses this gateway's identity").await;
     let told = |twin: &Option<String>| {
-        twin.as_deref().is_some_and(|text| text.contains("another gateway with the same identity"))
+        twin.as_deref().is_some_and(|text| text.contains("duplicate identity: another gateway"))
     };
-    eventually("the first is told as well", WITHIN, || first.link().twin, told).await;
-    assert!(first.metrics.text().unwrap().contains("tidegate_uplink_twin{lane=\"telemetry\"} 1\n"));
+    eventually("the first is told as well", WITHIN, || first.link().duplicate_identity, told).await;
+    assert!(first.metrics.text().unwrap().contains("tidegate_uplink_duplicate_identity{lane=\"telemetry\"} 1\n"));
     first.disconnect().await;
     eventually("the second takes over", WITHIN, || second.link().state, |s| *s == LinkState::Up).await;
     second.disconnect().await;
@@ -127,7 +127,7 @@ async fn an_event_larger_than_the_broker_takes_becomes_a_dead_letter_and_holds_n
     let [letter] = &letters.list().unwrap()[..] else { panic!("one letter") };
     assert_eq!(letter.id(), "telemetry/4");
     let why = letters.about(letter).unwrap().reason;
-    assert!(why.contains("the broker takes 5242880 (maxMessageSize in its broker.conf)"), "{why}");
+    assert!(why.contains("the broker's limit is 5242880 (maxMessageSize in its broker.conf)"), "{why}");
     edge.disconnect().await;
     let counted = count(&broker.service_url(), "persistent://large/telemetry/telemetry");
     assert_eq!((counted.messages, counted.missing, counted.highest), (4, 1, 5), "{counted:?}");
@@ -148,7 +148,7 @@ fn an_outage_is_a_line_for_each_address_and_not_for_each_attempt() {
         let errors = metrics.lines().filter(|line| line.starts_with("tidegate_uplink_errors_total"));
         errors.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() > 20.0
     });
-    // The control link has its own two.
+    // The control link logs two lines of its own.
     let log = gateway.log();
     let lines =
         log.lines().filter(|line| line.contains("uplink::lane") && line.contains("cannot connect to 127.0.0.1"));

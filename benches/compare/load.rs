@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// How the connections post.
+/// Parameters of one load run.
 #[derive(Clone, Copy)]
 pub struct Load {
     pub connections: u64,
@@ -19,14 +19,14 @@ pub struct Load {
     pub bytes: usize,
 }
 
-/// What became of it.
+/// Result of one load run.
 #[derive(Default)]
 pub struct Done {
-    /// From sending an event to its answer, every 202.
+    /// Response latency of every request answered with 202.
     pub latencies: Vec<Duration>,
-    /// Connections that ended before their time.
+    /// Number of connections that closed early.
     pub broken: u64,
-    /// Of each device its name, and how many events were answered with 202: those from [`NUMBERS_FROM`] on.
+    /// Each device's name and number of acknowledged events, which are numbered from [`NUMBERS_FROM`].
     pub acknowledged: Vec<(String, u64)>,
 }
 
@@ -39,7 +39,7 @@ impl Done {
         self.latencies.iter().sum::<Duration>() / u32::try_from(self.latencies.len().max(1)).unwrap()
     }
 
-    /// The latency that so many of a hundred do not exceed.
+    /// Returns the latency at percentile `of_100`.
     pub fn percentile(&mut self, of_100: usize) -> Duration {
         if self.latencies.is_empty() {
             return Duration::ZERO;
@@ -49,19 +49,18 @@ impl Done {
     }
 }
 
-/// Devices of one load are not those of another: late arrivals cannot be taken for others.
+/// Run counter that makes device names unique, so that late events are not attributed to a later run.
 static LOADS: AtomicU64 = AtomicU64::new(100);
 
-/// Events are numbered from here on, so that every number has as many digits.
+/// First event number, chosen so that all numbers have the same length.
 pub const NUMBERS_FROM: u64 = 100_000_000;
 
-/// New connections at once: more would only wait in the kernel's queue.
+/// Concurrent connection attempts; more would only wait in the kernel's queue.
 const CONNECTING_MAX: u64 = 64;
 
-/// A server that answers nothing for so long has failed.
+/// Response timeout, after which the server counts as failed.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-/// Runs `load` against `address`.
 pub async fn run(address: SocketAddr, load: Load) -> Done {
     let number = LOADS.fetch_add(1, Ordering::Relaxed);
     let mut devices = Vec::new();
@@ -85,7 +84,7 @@ struct Device {
     name: String,
     stream: TcpStream,
     request: Vec<u8>,
-    /// Where its number and its time stand in the request.
+    /// Byte range of the event number in the request; `sent_us` is that of the send time.
     seq: Range<usize>,
     sent_us: Range<usize>,
 }
@@ -113,7 +112,7 @@ impl Device {
         Self { name, stream, request: request.into_bytes(), seq, sent_us }
     }
 
-    /// Its name, the latencies of its events, and whether the connection ended before its time.
+    /// Posts until the run ends. Returns the device name, the latencies and whether the connection closed early.
     async fn post(mut self, start: Instant, i: u64, load: Load) -> (String, Vec<Duration>, bool) {
         let until = start + load.time;
         let every = load.rate.map(|rate| Duration::from_secs(load.connections) / u32::try_from(rate).unwrap());
@@ -144,7 +143,7 @@ impl Device {
         self.stream.write_all(&self.request).await?;
         let mut answer = [0; 4096];
         let mut have = 0;
-        // Every one of these servers ends its answer with a line.
+        // All servers under test end their response body with a newline.
         while have < 4 || answer[have - 1] != b'\n' || answer[..have].ends_with(b"\r\n\r\n") {
             match self.stream.read(&mut answer[have..]).await? {
                 0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),

@@ -1,10 +1,10 @@
-//! HTTP ingest side by side with what one would write first: a Gin server with Pulsar's official Go client. Same load, same
-//! broker, in turn. `benches/compare/run.sh` builds what this needs, calls it, and adds MQTT and the drain.
+//! Compares HTTP ingest with the obvious alternative, a Gin server with Pulsar's official Go client, under the same
+//! load and broker. `benches/compare/run.sh` builds and runs this benchmark, and adds the MQTT and drain benchmarks.
 //!
-//! Progress goes to standard error, the table to standard output. `--quick`: shorter, for a first look; names of parts, such as
-//! `rates latencies`: only these.
+//! Progress goes to standard error, the table to standard output. `--quick` shortens the runs, and part names such as
+//! `rates latencies` select parts.
 
-#![allow(clippy::unwrap_used)] // a bench ends where it fails
+#![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 #![allow(clippy::disallowed_methods)] // devices have a clock of their own
 
 mod load;
@@ -35,7 +35,7 @@ struct Bench {
     dir: tempfile::TempDir,
     broker: Broker,
     runtime: tokio::runtime::Runtime,
-    /// One run of load.
+    /// Duration of one load run.
     time: Duration,
     rounds: usize,
     kills: u64,
@@ -55,7 +55,7 @@ fn main() {
     let mut failed = false;
     for (name, part) in PARTS {
         if named.is_empty() || named.iter().any(|n| n == name) {
-            // One that fails says why, and does not keep the others from running.
+            // A failed part prints its error, and the others still run.
             failed |= catch_unwind(AssertUnwindSafe(|| part(&bench))).is_err();
         }
     }
@@ -63,7 +63,7 @@ fn main() {
     std::process::exit(i32::from(failed));
 }
 
-/// A part of the comparison: its name, and what it does.
+/// A named part of the comparison.
 type Part = (&'static str, fn(&Bench));
 
 const PARTS: [Part; 6] = [
@@ -75,7 +75,7 @@ const PARTS: [Part; 6] = [
     ("connections", Bench::many_connections),
 ];
 
-/// One line of the table: ours first.
+/// Prints one table row, with Tidegate first.
 fn row(what: &str, cells: [f64; 3], decimals: usize) {
     let [ours, at_once, after_receipt] = cells;
     println!(
@@ -94,14 +94,14 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// What one run of load came to.
+/// Measurements of one load run.
 struct Measured {
     answered_per_s: f64,
-    /// Until the broker had the last of them.
+    /// Event rate measured until the broker has the last event.
     delivered_per_s: f64,
     p50: Duration,
     p99: Duration,
-    /// Of the server, until then.
+    /// The server's CPU time over the same period.
     cpu_us: f64,
 }
 
@@ -138,7 +138,7 @@ impl Bench {
         measured
     }
 
-    /// In turn, so that what else the machine does hits all of them; of each the median.
+    /// Measures median throughput, alternating the servers so that background load affects all equally.
     fn rates(&self) {
         let mut runs = Kind::ALL.map(|_| Vec::new());
         for round in 1..=self.rounds {
@@ -207,7 +207,7 @@ impl Bench {
         row("the same, MB resident", all.map(|a| a[2]), 0);
     }
 
-    /// kill -9 under load: what was answered with 202 and never arrived.
+    /// Counts acknowledged events that are lost by kill -9 under load.
     fn killed(&self) {
         eprintln!("-- kill -9 under load, {} times each", self.kills);
         let cells = Kind::ALL.map(|kind| {
@@ -217,7 +217,8 @@ impl Bench {
         fates(&format!("**lost of the events answered with 202: kill -9 under load, {}×**", self.kills), &cells);
     }
 
-    /// The same while there is no broker, as behind a link that is down. It is away for all three at once: a start takes long.
+    /// Counts events lost by kill -9 while the broker is down. All three servers share one outage, because the broker
+    /// starts slowly.
     fn broker_away(&self) {
         eprintln!("-- 2 s without a broker, then kill -9");
         let subscribed = Kind::ALL.map(|kind| {
@@ -259,7 +260,7 @@ impl Bench {
     }
 }
 
-/// What became of the events that were answered.
+/// Delivery counts of acknowledged events.
 #[derive(Clone, Copy, Default)]
 struct Fate {
     answered: u64,

@@ -1,4 +1,4 @@
-//! The servers under test, each a process of its own before the same broker, and the reader that counts what arrives.
+//! Runs the servers under test as separate processes on one broker, and a reader that counts delivered events.
 
 use std::collections::HashMap;
 use std::fs;
@@ -17,7 +17,7 @@ use super::support::system;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
-/// Longest time for a start, and for a backlog to leave.
+/// Startup timeout.
 const READY_MAX: Duration = Duration::from_secs(30);
 const DRAINED_MAX: Duration = Duration::from_secs(120);
 
@@ -27,7 +27,7 @@ pub enum Kind {
     Tidegate,
     /// Gin and the official Go client; answers before the broker has the event.
     AtOnce,
-    /// The same; answers after the broker's receipt.
+    /// Gin and the official Go client; answers after the broker's receipt.
     AfterReceipt,
 }
 
@@ -70,7 +70,7 @@ impl Server {
     pub fn start(kind: Kind, dir: &Path, broker: &Broker) -> Self {
         if kind == Kind::Tidegate {
             let data = tempfile::tempdir_in(dir).unwrap().keep();
-            // Room for what comes in faster than the broker takes it.
+            // Leave space for events that arrive faster than the broker accepts them.
             let config = system::edge_toml_in(&data, "bench", broker) + "\n[outbox]\nmax_bytes = \"8GiB\"\n";
             let mut edge = Tidegate::start(Path::new(BINARY), "edge", &data, &config);
             edge.wait_ready(READY_MAX);
@@ -99,7 +99,7 @@ impl Server {
         })
     }
 
-    /// Waits until the broker has what was answered. The Go client's queue holds at most 1,000 messages.
+    /// Waits until the broker has all acknowledged events. The Go client's queue holds at most 1,000 messages.
     pub fn settle(&mut self) {
         match &mut self.process {
             Process::Tidegate(edge) => edge.wait_drained(DRAINED_MAX),
@@ -117,7 +117,8 @@ impl Server {
         }
     }
 
-    /// After [`Server::kill9`]: what was on disk goes its way. The Gin server has nothing that a new start could find.
+    /// Restarts Tidegate after [`Server::kill9`] so that it delivers its backlog. The Gin server has nothing to
+    /// recover.
     pub fn recover(&mut self) {
         if let Process::Tidegate(edge) = &mut self.process {
             edge.restart();
@@ -149,22 +150,22 @@ pub struct Reader {
 
 static SUBSCRIPTIONS: AtomicU64 = AtomicU64::new(0);
 
-/// A name for [`Reader::start`] that no reader has had.
+/// Returns an unused subscription name for [`Reader::start`].
 pub fn new_subscription() -> String {
     format!("reader-{}", SUBSCRIPTIONS.fetch_add(1, Ordering::Relaxed))
 }
 
-/// What arrived.
+/// Events that the reader received.
 #[derive(Default)]
 pub struct Arrived {
-    /// How often, by device and number.
+    /// Delivery count by device and event number.
     pub events: HashMap<(String, u64), u32>,
-    /// From sending by the device to arriving at the reader.
+    /// Mean latency from device to reader.
     pub mean: Duration,
 }
 
 impl Reader {
-    /// Subscribes, or goes on where the subscription was made: dropping a reader leaves it there.
+    /// Creates or resumes a subscription. Dropping the reader leaves the subscription where it was created.
     pub fn start(kind: Kind, dir: &Path, broker: &Broker, subscription: &str) -> Self {
         let file = dir.join(format!("{subscription}.tsv"));
         let mut command = gin(kind, broker);
@@ -176,7 +177,7 @@ impl Reader {
         Self { child, file }
     }
 
-    /// Reads all that had come by now.
+    /// Reads all events delivered so far and stops the reader.
     pub fn finish(mut self) -> Arrived {
         drop(self.child.stdin.take());
         assert!(self.child.wait().unwrap().success(), "the reader failed");

@@ -1,4 +1,4 @@
-//! The least of an MQTT 3.1.1 client that can load a broker: prepared packets out, PUBACKs counted.
+//! A minimal MQTT 3.1.1 load client that sends prepared packets and counts PUBACKs.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A broker that answers nothing for so long has failed.
+/// Response timeout, after which the broker counts as failed.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
 pub struct Client {
@@ -29,7 +29,7 @@ impl Client {
         Self { stream, next_id: 1 }
     }
 
-    /// A persistent session that subscribes with QoS 1 and goes away.
+    /// Creates a persistent session with a QoS 1 subscription, then disconnects.
     pub async fn leave_subscription(address: SocketAddr, filter: &str) {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let connect = [0x10, 15, 0, 4, b'M', b'Q', b'T', b'T', 4, 0, 0, 0, 0, 3, b's', b'u', b'b'];
@@ -46,7 +46,7 @@ impl Client {
         assert_eq!(suback[4], 1, "granted QoS");
     }
 
-    /// Keeps `in_flight` publishes under way until `until`; waits for the last of them. How many were acknowledged.
+    /// Keeps `in_flight` publishes in flight until `until`, waits for the rest, and returns the acknowledged count.
     pub async fn flood(&mut self, topic: &str, bytes: usize, in_flight: u16, until: Instant) -> u64 {
         let mut out = Vec::new();
         let mut acknowledged = 0;
@@ -65,8 +65,8 @@ impl Client {
         acknowledged
     }
 
-    /// One publish a second from `start` on, each waited for; how long each took since it was sent, and since it was due:
-    /// the second has what this process itself was late, and what one late answer did to the publishes after it.
+    /// Publishes once per second from `start` and returns the latencies from sending and from the due time. The latter
+    /// include this process's own delays and those caused by earlier slow responses.
     pub async fn paced(
         &mut self,
         topic: &str,
@@ -104,7 +104,7 @@ impl Client {
         self.next_id = self.next_id.checked_add(1).unwrap_or(1);
     }
 
-    /// Waits for at least one PUBACK and takes as many as are there, at most `most`.
+    /// Reads at least one and at most `most` PUBACKs.
     async fn acks(&mut self, most: u16) -> u16 {
         let mut buffer = [0; 4 * 64];
         let room = buffer.len().min(usize::from(most) * 4);

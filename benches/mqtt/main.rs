@@ -1,12 +1,13 @@
-//! MQTT under load, against other brokers on the same machine in the same run.
+//! Compares MQTT performance with other brokers on the same machine.
 //!
-//! `cargo bench --bench mqtt -- publish [seconds] [rounds]`: 50 connections, each with 20 QoS 1 publishes of 256 bytes
-//! in flight. Tidegate answers each after fdatasync has returned for it; mosquitto (with persistence) never
-//! syncs; NATS is told to sync always. A broker that is not installed is left out, and that is said.
-//! `cargo bench --bench mqtt -- connections [number]`: idle connections and what they cost in memory; then each of
-//! them publishes once a second, and the time to the PUBACK is shown.
+//! `cargo bench --bench mqtt -- publish [seconds] [rounds]` uses 50 connections, each with 20 QoS 1 publishes of 256
+//! bytes in flight. Tidegate acknowledges after fdatasync, mosquitto (with persistence) never syncs, and NATS is set to
+//! always sync. Brokers that are not installed are skipped with a note.
+//!
+//! `cargo bench --bench mqtt -- connections [number]` measures the memory of idle connections, then the PUBACK latency
+//! while each publishes once per second.
 
-#![allow(clippy::unwrap_used)] // a bench ends where it fails
+#![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 
 mod client;
 mod servers;
@@ -16,11 +17,11 @@ use std::time::{Duration, Instant};
 use client::Client;
 use servers::Server;
 
-/// As in the figures of other brokers that we compare with.
+/// Matches the published benchmarks of the brokers that we compare with.
 const CONNECTIONS: usize = 50;
 const IN_FLIGHT: u16 = 20;
 const PAYLOAD_BYTES: usize = 256;
-/// New connections at once: more would only wait in the kernel's queue.
+/// Concurrent connection attempts; more would only wait in the kernel's queue.
 const CONNECTING_MAX: usize = 64;
 
 fn main() {
@@ -65,7 +66,7 @@ async fn publish(seconds: u64, rounds: u64) {
     }
 }
 
-/// Publishes for `time`; what was acknowledged, and how long it took.
+/// Publishes for `time` and returns the acknowledged count and the elapsed time.
 async fn flood(server: &Server, time: Duration) -> (u64, Duration) {
     let mut clients = Vec::new();
     for i in 0..CONNECTIONS {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-/// Ours first. `nats-sub` has a persistent subscriber: without one NATS has no reason to keep a message.
+/// Broker names, Tidegate first. `nats-sub` has a persistent subscriber, without which NATS need not store messages.
 pub const ALL: [&str; 4] = ["tidegate", "mosquitto", "nats", "nats-sub"];
 
 pub struct Server {

@@ -1,6 +1,7 @@
-//! The demonstration behind `deploy/demo.sh`: devices post events to an edge; in the middle the broker is
-//! stopped and the edge killed with -9; both come back; then every acknowledged event is looked for in the
-//! cloud's files. Exit code 0 only if nothing is missing, double, altered or out of order.
+//! Runs the demo behind `deploy/demo.sh`. Devices post events to an edge while the broker and the edge are killed and
+//! restarted. The demo then looks for every acknowledged event in the cloud's files.
+//!
+//! The exit code is 0 only if no event is missing, duplicated, altered or out of order.
 
 mod readings;
 #[path = "../../tests/support"]
@@ -24,39 +25,39 @@ use support::oracle::{Verdict, judge};
 use support::ports::free_port;
 use support::process::Tidegate;
 
-/// How long the broker may take to start, from nothing.
+/// Time limit for a cold start of the broker.
 const BROKER_START_MAX: Duration = Duration::from_secs(120);
-/// How long everything may take to arrive after the faults.
+/// Time limit for all events to arrive after the broker has restarted.
 const DRAIN_MAX: Duration = Duration::from_secs(180);
 
 #[derive(Parser)]
 #[command(
     name = "demo",
-    about = "One edge, one cloud process, a real Pulsar, 50 devices, and two faults in the middle"
+    about = "Run an edge, a cloud process, a real Pulsar and 50 devices, and inject two faults midway"
 )]
 struct Options {
-    /// The built binary
+    /// Path of the tidegate binary
     #[arg(long, value_name = "FILE")]
     tidegate: PathBuf,
     /// The script that starts and stops a broker
     #[arg(long, value_name = "FILE", default_value = "deploy/pulsar/pulsar.sh")]
     pulsar: PathBuf,
-    /// Where everything of this run is kept
+    /// Directory for the data and logs of this run
     #[arg(long, value_name = "DIR", default_value = ".work/demo")]
     dir: PathBuf,
-    /// Events in all
+    /// Total number of events
     #[arg(long, default_value_t = 20_000)]
     events: u64,
-    /// Devices
+    /// Number of devices
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=1000))]
     devices: u64,
-    /// Events per second of all devices together
+    /// Events per second across all devices
     #[arg(long, default_value_t = 1000)]
     rate: u64,
     /// Replay real readings: CSV files with a header line
     #[arg(long, value_name = "FILE", num_args = 1..)]
     data: Vec<PathBuf>,
-    /// Leave everything running at the end, and say how to talk to it
+    /// Leave everything running at the end, and print commands to try
     #[arg(long)]
     keep: bool,
 }
@@ -100,7 +101,7 @@ struct System<'a> {
     events_dir: PathBuf,
 }
 
-/// What the run showed, besides the verdict.
+/// Measurements that the summary table shows next to the verdict.
 struct Timings {
     longest_silence: Duration,
     drained_after: Duration,
@@ -126,10 +127,10 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
     let per_device = options.events.div_ceil(options.devices);
     let total = per_device * options.devices;
     let source = match &readings {
-        Some(r) => format!("{} real readings of {} files", r.len(), options.data.len()),
+        Some(r) => format!("{} real readings from {} files", r.len(), options.data.len()),
         None => "simulated readings".to_owned(),
     };
-    say(&format!("{} devices post {total} events ({source}), {} a second", options.devices, options.rate));
+    say(&format!("{} devices post {total} events ({source}), {} per second", options.devices, options.rate));
     let data: Arc<dyn Fn(usize, u64) -> Vec<u8> + Send + Sync> = match readings {
         Some(r) => Arc::new(move |d, n| r.row(d as u64 * per_device + n - 1)),
         None => Arc::new(simulated),
@@ -159,7 +160,7 @@ fn start(options: &Options) -> Result<System<'_>, String> {
     if dir.exists() {
         std::fs::remove_dir_all(dir).map_err(|e| format!("cannot clear {}: {e}", dir.display()))?;
     }
-    std::fs::create_dir_all(dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
+    std::fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     let dir = dir.canonicalize().map_err(|e| e.to_string())?;
     let (port, web_port, bookie_port) = (free_port(), free_port(), free_port());
     let broker =
@@ -177,11 +178,11 @@ fn start(options: &Options) -> Result<System<'_>, String> {
     );
     let provision = dir.join("provision.toml");
     std::fs::write(&provision, &cloud_toml).map_err(|e| e.to_string())?;
-    say("making tenant, namespaces, topics and the subscription (tidegate provision)");
+    say("creating the tenant, namespaces, topics and subscription (tidegate provision)");
     let provision = provision.to_string_lossy().into_owned();
     let (code, out, err) = support::process::run(&options.tidegate, &["provision", "--config", &provision]);
     if code != 0 {
-        return Err(format!("tidegate provision ended with {code}:\n{out}{err}"));
+        return Err(format!("tidegate provision exited with code {code}:\n{out}{err}"));
     }
     say("starting the cloud process and the edge");
     let mut cloud = Tidegate::start(&options.tidegate, "cloud", &dir, &cloud_toml);
@@ -191,7 +192,7 @@ fn start(options: &Options) -> Result<System<'_>, String> {
     Ok(System { broker, edge, cloud, events_dir })
 }
 
-/// Follows the run, makes the faults at their time, and waits until all has arrived.
+/// Shows progress, injects the faults, and waits until all events have arrived.
 fn watch(system: &mut System<'_>, fleet: &Fleet, total: u64) -> Result<Timings, String> {
     let mut progress = Progress::new(total);
     let (mut broker_down, mut edge_killed, mut all_back) = (false, None, None);
@@ -203,20 +204,20 @@ fn watch(system: &mut System<'_>, fleet: &Fleet, total: u64) -> Result<Timings, 
         progress.show(acknowledged, delivered);
         if !broker_down && acknowledged >= total / 4 {
             broker_down = true;
-            progress.note("stopping the broker (kill -9); the edge goes on accepting");
+            progress.note("stopping the broker (kill -9); the edge keeps accepting events");
             system.broker.call("kill")?;
         }
         if broker_down && edge_killed.is_none() && acknowledged >= total / 2 {
-            progress.note("killing the edge with -9; the devices repeat what was not answered");
+            progress.note("killing the edge with -9; the devices retry unacknowledged events");
             system.edge.kill9();
             edge_killed = Some(Instant::now());
         }
         if edge_killed.is_some_and(|at| at.elapsed() > Duration::from_secs(1)) && system.edge.pid().is_none() {
-            progress.note("starting the edge again");
+            progress.note("restarting the edge");
             system.edge.restart();
         }
         if edge_killed.is_some() && system.edge.pid().is_some() && all_back.is_none() && acknowledged >= total / 4 * 3 {
-            progress.note("starting the broker again");
+            progress.note("restarting the broker");
             let since = Instant::now();
             system.broker.call("start")?;
             if since.elapsed() > BROKER_START_MAX {
@@ -232,7 +233,7 @@ fn watch(system: &mut System<'_>, fleet: &Fleet, total: u64) -> Result<Timings, 
                 break;
             }
             if *end.get_or_insert(back + DRAIN_MAX) < Instant::now() {
-                progress.note("not everything arrived in time; counting what did");
+                progress.note("timed out waiting for events; counting those that arrived");
                 break;
             }
         }
@@ -243,7 +244,7 @@ fn watch(system: &mut System<'_>, fleet: &Fleet, total: u64) -> Result<Timings, 
     Ok(Timings { longest_silence: progress.longest_silence, drained_after, longest_wait: Duration::ZERO, repeated: 0 })
 }
 
-/// Events stored by the cloud process, duplicates not counted.
+/// Returns the number of events that the cloud process has stored, excluding duplicates.
 fn delivered(cloud: &Tidegate) -> u64 {
     cloud
         .get("/v1/audit")
@@ -308,14 +309,14 @@ fn print_table(v: &Verdict, t: &Timings, system: &System<'_>) {
         "  longest silence           {:>8.1} s   (no event reached the cloud: broker down)",
         t.longest_silence.as_secs_f64()
     );
-    println!("  longest wait of a device  {:>8.1} s   (for one answer: edge killed)", t.longest_wait.as_secs_f64());
-    println!("  repeated by devices       {:>10}   (the edge was away)", t.repeated);
-    println!("  time to drain             {:>8.1} s   (after the broker was back)", t.drained_after.as_secs_f64());
+    println!("  longest wait of a device  {:>8.1} s   (for one response: edge killed)", t.longest_wait.as_secs_f64());
+    println!("  retried by devices        {:>10}   (the edge was down)", t.repeated);
+    println!("  time to drain             {:>8.1} s   (after the broker restarted)", t.drained_after.as_secs_f64());
     println!();
     for example in &v.examples {
         println!("  wrong: {example}");
     }
-    println!("  events are in {} (zstdcat reads them)", system.events_dir.display());
+    println!("  events are in {} (read them with zstdcat)", system.events_dir.display());
 }
 
 fn keep(mut system: System<'_>) {

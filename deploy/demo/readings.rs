@@ -1,4 +1,4 @@
-//! Real readings from CSV files with a header line: each row becomes a JSON object.
+//! Loads real readings from CSV files with a header line. Each row becomes a JSON object.
 
 use std::path::PathBuf;
 
@@ -6,18 +6,17 @@ use std::path::PathBuf;
 pub struct Readings(Vec<Vec<u8>>);
 
 impl Readings {
-    /// Row `index`; starts again after the last.
+    /// Returns row `index`, wrapping around after the last row.
     pub fn row(&self, index: u64) -> Vec<u8> {
         self.0[(index % self.0.len() as u64) as usize].clone()
     }
 
-    /// Number of rows.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 }
 
-/// Loads `files`; `None` if there are none.
+/// Loads the rows of all `files`. Returns `None` if `files` is empty.
 pub fn load(files: &[PathBuf]) -> Result<Option<Readings>, String> {
     if files.is_empty() {
         return Ok(None);
@@ -36,7 +35,7 @@ pub fn load(files: &[PathBuf]) -> Result<Option<Readings>, String> {
         for (i, line) in lines.enumerate().filter(|(_, l)| !l.is_empty()) {
             let values: Vec<&str> = line.split(',').collect();
             if values.len() != names.len() {
-                return Err(format!("{}:{}: {} columns, not {}", file.display(), i + 2, values.len(), names.len()));
+                return Err(format!("{}:{}: the row has {} columns, but the header has {}", file.display(), i + 2, values.len(), names.len()));
             }
             let mut object = serde_json::Map::new();
             object.insert("series".into(), series.clone().into());
@@ -47,5 +46,5 @@ pub fn load(files: &[PathBuf]) -> Result<Option<Readings>, String> {
             rows.push(serde_json::Value::Object(object).to_string().into_bytes());
         }
     }
-    if rows.is_empty() { Err("the files hold no readings".into()) } else { Ok(Some(Readings(rows))) }
+    if rows.is_empty() { Err("the CSV files contain no readings".into()) } else { Ok(Some(Readings(rows))) }
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the dashboards beside it: edge.json, cloud.json, models.json. To change one, change its table here and run this.
+"""Generates the dashboards edge.json, cloud.json and models.json. To change one, edit its table below and run this script.
 
 usage: deploy/grafana/make.py [DIR]
 """
@@ -7,7 +7,7 @@ import json
 import pathlib
 import sys
 
-HEIGHT = 7  # of a panel, in Grafana's rows; 24 columns are a row
+HEIGHT = 7  # panel height in Grafana grid units; the grid is 24 columns wide
 
 
 def quantile(q, metric, by):
@@ -18,68 +18,68 @@ def rate(metric, by, select="$select"):
     return f"sum by ({by}) (rate({metric}{{{select}}}[$__rate_interval]))"
 
 
-# (title, what it tells, unit, width, [(query, legend), …]); a single string is a row of its own. In queries $select is the
-# dashboard's choice of instances.
+# A panel is (title, description, unit, width, [(query, legend), …]); a plain string starts a new row. In queries, $select
+# stands for the instances selected in the dashboard.
 EDGE = [
-    "Are events safe, and do they leave?",
-    ("Answering", "Gateways that Prometheus can ask.", "short", 4, [('sum(up{job="tidegate-edge"})', "up"), ('sum(1 - up{job="tidegate-edge"})', "away")]),
-    ("Waiting for Pulsar", "Events on disk that Pulsar has not confirmed.", "short", 10, [("sum by (instance, lane) (tidegate_outbox_backlog_events{$select})", "{{instance}} {{lane}}")]),
-    ("Age of the oldest that waits", "Of the oldest store with such events.", "s", 10, [("max by (instance, lane) (tidegate_outbox_oldest_age_seconds{$select})", "{{instance}} {{lane}}")]),
-    ("In and out", "Events put on disk, and confirmed by Pulsar.", "short", 9, [(rate("tidegate_outbox_committed_events_total", "lane"), "on disk {{lane}}"), (rate("tidegate_uplink_confirmed_events_total", "lane"), "confirmed {{lane}}")]),
-    ("Refused, given up or lost", "Refused: the disk budget is used up, or the disk fails. Given up: the same, where on_full lets old events go, and dead letters. Lost: damaged on disk, or in a power cut with outbox.durability = \"os\". All should be none.", "short", 5, [(rate("tidegate_outbox_refused_events_total", "instance, lane"), "refused {{instance}} {{lane}}"), (rate("tidegate_outbox_given_up_events_total", "instance, lane, reason"), "given up {{instance}} {{lane}} {{reason}}"), ("sum by (instance, lane) (tidegate_outbox_lost_events_total{$select})", "lost {{instance}} {{lane}}")]),
-    ("Room left", "What new events may take of outbox.max_bytes, as far as the file system has room.", "percentunit", 5, [("tidegate_outbox_room_ratio{$select}", "{{instance}}")]),
-    ("Disk in use", "By events, and by the journals of MQTT sessions and commands.", "bytes", 5, [("sum by (instance) (tidegate_outbox_disk_bytes{$select})", "events {{instance}}"), ("sum by (instance, journal) (tidegate_journal_disk_bytes{$select})", "{{journal}} {{instance}}")]),
-    "How fast?",
-    ("Oldest work under way", "Seconds and more: a disk that hangs.", "s", 6, [("tidegate_oldest_work_seconds{$select}", "{{instance}}")]),
-    ("Commit", "Every answer to a device waits for one.", "s", 6, [(quantile(0.5, "tidegate_outbox_commit_seconds", "instance"), "median {{instance}}"), (quantile(0.99, "tidegate_outbox_commit_seconds", "instance"), "99 % {{instance}}")]),
-    ("POST of events", "From its head to the answer.", "s", 6, [(quantile(0.5, "tidegate_http_post_duration_seconds", "instance"), "median {{instance}}"), (quantile(0.99, "tidegate_http_post_duration_seconds", "instance"), "99 % {{instance}}")]),
-    ("Pulsar's confirmation", "From sending to the receipt.", "s", 6, [(quantile(0.5, "tidegate_uplink_receipt_seconds", "instance"), "median {{instance}}"), (quantile(0.99, "tidegate_uplink_receipt_seconds", "instance"), "99 % {{instance}}")]),
+    "Storage and delivery",
+    ("Gateways up", "Gateways that Prometheus can scrape.", "short", 4, [('sum(up{job="tidegate-edge"})', "up"), ('sum(1 - up{job="tidegate-edge"})', "down")]),
+    ("Backlog", "Events on disk that Pulsar has not confirmed.", "short", 10, [("sum by (instance, lane) (tidegate_outbox_backlog_events{$select})", "{{instance}} {{lane}}")]),
+    ("Backlog age", "Age of the oldest segment with unconfirmed events.", "s", 10, [("max by (instance, lane) (tidegate_outbox_oldest_age_seconds{$select})", "{{instance}} {{lane}}")]),
+    ("Throughput", "Events per second written to disk and confirmed by Pulsar.", "short", 9, [(rate("tidegate_outbox_committed_events_total", "lane"), "on disk {{lane}}"), (rate("tidegate_uplink_confirmed_events_total", "lane"), "confirmed {{lane}}")]),
+    ("Rejected, discarded or lost events", "All should be zero. Rejected: the disk budget is used up or the disk is failing. Discarded: evicted by on_full, or dead-lettered. Lost: corrupted on disk, or lost in a power failure with outbox.durability = \"os\".", "short", 5, [(rate("tidegate_outbox_refused_events_total", "instance, lane"), "rejected {{instance}} {{lane}}"), (rate("tidegate_outbox_discarded_events_total", "instance, lane, reason"), "discarded {{instance}} {{lane}} {{reason}}"), ("sum by (instance, lane) (tidegate_outbox_lost_events_total{$select})", "lost {{instance}} {{lane}}")]),
+    ("Free outbox space", "Share of outbox.max_bytes available for new events, limited by free space on the file system.", "percentunit", 5, [("tidegate_outbox_room_ratio{$select}", "{{instance}}")]),
+    ("Disk usage", "Space used by events and by the journals of MQTT sessions and commands.", "bytes", 5, [("sum by (instance) (tidegate_outbox_disk_bytes{$select})", "events {{instance}}"), ("sum by (instance, journal) (tidegate_journal_disk_bytes{$select})", "{{journal}} {{instance}}")]),
+    "Latency",
+    ("Oldest operation in progress", "Several seconds or more indicates a hung disk.", "s", 6, [("tidegate_oldest_work_seconds{$select}", "{{instance}}")]),
+    ("Commit latency", "Every response to a device waits for a commit.", "s", 6, [(quantile(0.5, "tidegate_outbox_commit_seconds", "instance"), "median {{instance}}"), (quantile(0.99, "tidegate_outbox_commit_seconds", "instance"), "p99 {{instance}}")]),
+    ("HTTP POST latency", "Time from the request headers to the response.", "s", 6, [(quantile(0.5, "tidegate_http_post_duration_seconds", "instance"), "median {{instance}}"), (quantile(0.99, "tidegate_http_post_duration_seconds", "instance"), "p99 {{instance}}")]),
+    ("Pulsar receipt latency", "Time from sending to the send receipt.", "s", 6, [(quantile(0.5, "tidegate_uplink_receipt_seconds", "instance"), "median {{instance}}"), (quantile(0.99, "tidegate_uplink_receipt_seconds", "instance"), "p99 {{instance}}")]),
     "Devices",
-    ("HTTP answers", "By status.", "short", 8, [(rate("tidegate_http_requests_total", "code"), "{{code}}")]),
-    ("HTTP refusals", "By reason.", "short", 8, [(rate("tidegate_http_refused_total", "reason"), "{{reason}}")]),
-    ("Connections", "HTTP, and MQTT by what they come over.", "short", 8, [("sum(tidegate_http_connections_open{$select})", "http"), ("sum by (kind) (tidegate_mqtt_connections_open{$select})", "mqtt {{kind}}")]),
-    ("MQTT messages", "From clients, by what became of them.", "short", 6, [(rate("tidegate_mqtt_messages_total", "qos, fate"), "QoS {{qos}} {{fate}}")]),
-    ("MQTT PUBACK", "From PUBLISH to PUBACK or PUBREC.", "s", 6, [(quantile(0.99, "tidegate_mqtt_ack_seconds", "instance"), "99 % {{instance}}")]),
-    ("MQTT messages dropped", "Not taken, or not given to a subscriber.", "short", 6, [(rate("tidegate_mqtt_dropped_total", "reason"), "{{reason}}"), (rate("tidegate_mqtt_refused_total", "reason"), "upstream: {{reason}}")]),
-    ("Bridges", "1: connected to the other broker.", "short", 6, [("tidegate_bridge_connected{$select}", "{{instance}} {{bridge}}")]),
-    "The way back, keys, certificates and clocks",
-    ("Control link", "1: connected.", "short", 5, [("tidegate_control_connected{$select}", "{{instance}}")]),
-    ("Commands", "Waiting for their device's answer, and ends still to go upstream.", "short", 5, [("sum(tidegate_commands_waiting{$select})", "waiting"), ("sum(tidegate_commands_unreported{$select})", "to be reported")]),
-    ("Certificates end in", "The first certificate of each file: what devices see, and what Pulsar is shown.", "s", 5, [("tidegate_tls_certificate_expiry_timestamp_seconds{$select} - time()", "{{instance}} {{file}}"), ("tidegate_client_certificate_expiry_timestamp_seconds{$select} - time()", "{{instance}} {{file}}")]),
-    ("Files not in force", "Something in them is wrong; what was before stays.", "short", 5, [("tidegate_identity_file_bad{$select}", "{{instance}} {{file}}"), ("tidegate_tls_files_bad{$select}", "{{instance}} TLS")]),
-    ("Clocks off by", "Against Prometheus's own.", "s", 4, [("abs(tidegate_clock_timestamp_seconds{$select} - timestamp(tidegate_clock_timestamp_seconds{$select}))", "{{instance}}")]),
+    ("HTTP responses", "Responses per second, by status code.", "short", 8, [(rate("tidegate_http_requests_total", "code"), "{{code}}")]),
+    ("Rejected HTTP requests", "Requests per second, by reason.", "short", 8, [(rate("tidegate_http_refused_total", "reason"), "{{reason}}")]),
+    ("Connections", "Open HTTP connections, and MQTT connections by transport.", "short", 8, [("sum(tidegate_http_connections_open{$select})", "http"), ("sum by (kind) (tidegate_mqtt_connections_open{$select})", "mqtt {{kind}}")]),
+    ("MQTT messages", "Messages per second from clients, by outcome.", "short", 6, [(rate("tidegate_mqtt_messages_total", "qos, fate"), "QoS {{qos}} {{fate}}")]),
+    ("MQTT acknowledgment latency", "Time from PUBLISH to PUBACK or PUBREC.", "s", 6, [(quantile(0.99, "tidegate_mqtt_ack_seconds", "instance"), "p99 {{instance}}")]),
+    ("MQTT messages dropped", "Messages that were rejected or not delivered to a subscriber.", "short", 6, [(rate("tidegate_mqtt_dropped_total", "reason"), "{{reason}}"), (rate("tidegate_mqtt_refused_total", "reason"), "upstream: {{reason}}")]),
+    ("Bridges", "1 while connected to the remote broker.", "short", 6, [("tidegate_bridge_connected{$select}", "{{instance}} {{bridge}}")]),
+    "Control link, certificates and clocks",
+    ("Control link", "1 while connected.", "short", 5, [("tidegate_control_connected{$select}", "{{instance}}")]),
+    ("Commands", "Commands waiting for a device's response, and results not yet reported to the cloud.", "short", 5, [("sum(tidegate_commands_waiting{$select})", "waiting"), ("sum(tidegate_commands_unreported{$select})", "to be reported")]),
+    ("Certificate expiry", "Time until the first certificate in each server or client certificate file expires.", "s", 5, [("tidegate_tls_certificate_expiry_timestamp_seconds{$select} - time()", "{{instance}} {{file}}"), ("tidegate_client_certificate_expiry_timestamp_seconds{$select} - time()", "{{instance}} {{file}}")]),
+    ("Invalid files", "1 if a changed file is invalid and the previous version is still in effect.", "short", 5, [("tidegate_identity_file_bad{$select}", "{{instance}} {{file}}"), ("tidegate_tls_files_bad{$select}", "{{instance}} TLS")]),
+    ("Clock offset", "Difference from the clock of the Prometheus server.", "s", 4, [("abs(tidegate_clock_timestamp_seconds{$select} - timestamp(tidegate_clock_timestamp_seconds{$select}))", "{{instance}}")]),
 ]
 
 CLOUD = [
-    "Has everything come?",
-    ("Processes that store", "0: nobody stores the lane.", "short", 6, [("sum by (lane, sink) (tidegate_cloud_storing{$select})", "{{lane}} ({{sink}})")]),
-    ("Missing", "Sequences that have not come. Those on their way count for a moment.", "short", 6, [("sum by (lane, sink) (tidegate_cloud_missing{$select})", "{{lane}} ({{sink}})")]),
-    ("Taken and stored", "Messages from Pulsar, repetitions included, and events stored.", "short", 6, [(rate("tidegate_cloud_received_total", "lane, sink"), "taken {{lane}} ({{sink}})"), (rate("tidegate_cloud_stored_total", "lane, sink"), "stored {{lane}} ({{sink}})")]),
-    ("Removed", "What came twice from a gateway, and what Pulsar delivered again.", "short", 6, [(rate("tidegate_cloud_duplicates_total", "lane, sink"), "double {{lane}} ({{sink}})"), (rate("tidegate_cloud_redelivered_total", "lane, sink"), "again {{lane}} ({{sink}})")]),
-    ("Failures", "To store, events that the sink refused, consumers made again, messages that could not be decoded.", "short", 8, [(rate("tidegate_cloud_sink_failures_total", "lane, sink"), "store {{lane}} ({{sink}})"), (rate("tidegate_cloud_refused_total", "lane, sink"), "refused {{lane}} ({{sink}})"), (rate("tidegate_cloud_consumer_restarts_total", "lane, sink"), "consumers {{lane}} ({{sink}})"), (rate("tidegate_cloud_undecodable_total", "lane, sink"), "decode {{lane}} ({{sink}})")]),
-    ("Commit", "Events and their account, made durable in one step.", "s", 8, [(quantile(0.5, "tidegate_cloud_commit_seconds", "lane, sink"), "median {{lane}} ({{sink}})"), (quantile(0.99, "tidegate_cloud_commit_seconds", "lane, sink"), "99 % {{lane}} ({{sink}})")]),
-    ("Bytes", "Of lines or rows, and as given to the disk or the database.", "Bps", 8, [(rate("tidegate_cloud_raw_bytes_total", "lane, sink"), "lines {{lane}} ({{sink}})"), (rate("tidegate_cloud_compressed_bytes_total", "lane, sink"), "given {{lane}} ({{sink}})")]),
+    "Event storage",
+    ("Processes storing each lane", "0 means that no process is storing the lane.", "short", 6, [("sum by (lane, sink) (tidegate_cloud_storing{$select})", "{{lane}} ({{sink}})")]),
+    ("Missing events", "Sequence numbers that have not arrived. Events in flight count briefly.", "short", 6, [("sum by (lane, sink) (tidegate_cloud_missing{$select})", "{{lane}} ({{sink}})")]),
+    ("Received and stored", "Messages from Pulsar, including duplicates, and events stored.", "short", 6, [(rate("tidegate_cloud_received_total", "lane, sink"), "received {{lane}} ({{sink}})"), (rate("tidegate_cloud_stored_total", "lane, sink"), "stored {{lane}} ({{sink}})")]),
+    ("Duplicates removed", "Events that a gateway sent twice or Pulsar redelivered.", "short", 6, [(rate("tidegate_cloud_duplicates_total", "lane, sink"), "duplicate {{lane}} ({{sink}})"), (rate("tidegate_cloud_redelivered_total", "lane, sink"), "redelivered {{lane}} ({{sink}})")]),
+    ("Failures", "Sink failures, events rejected by the sink, consumer restarts and undecodable messages.", "short", 8, [(rate("tidegate_cloud_sink_failures_total", "lane, sink"), "store {{lane}} ({{sink}})"), (rate("tidegate_cloud_refused_total", "lane, sink"), "rejected {{lane}} ({{sink}})"), (rate("tidegate_cloud_consumer_restarts_total", "lane, sink"), "consumers {{lane}} ({{sink}})"), (rate("tidegate_cloud_undecodable_total", "lane, sink"), "decode {{lane}} ({{sink}})")]),
+    ("Commit latency", "Time to store events and their audit record atomically.", "s", 8, [(quantile(0.5, "tidegate_cloud_commit_seconds", "lane, sink"), "median {{lane}} ({{sink}})"), (quantile(0.99, "tidegate_cloud_commit_seconds", "lane, sink"), "p99 {{lane}} ({{sink}})")]),
+    ("Bytes stored", "Raw size of the lines or rows, and bytes written to the disk or database.", "Bps", 8, [(rate("tidegate_cloud_raw_bytes_total", "lane, sink"), "raw {{lane}} ({{sink}})"), (rate("tidegate_cloud_compressed_bytes_total", "lane, sink"), "written {{lane}} ({{sink}})")]),
     "Gateways",
-    ("Gateways", "Heard lately, or not.", "short", 8, [("max by (state) (tidegate_cloud_gateways{$select})", "{{state}}")]),
-    ("Roll-outs", "Not over yet; which process carries them out; inboxes that are tried again.", "short", 8, [("max(tidegate_cloud_rollouts_active{$select})", "active"), ("max(tidegate_cloud_rollouts_paused{$select})", "paused"), ("tidegate_cloud_lead{$select}", "leads {{instance}}"), ("max(tidegate_cloud_inboxes_waiting{$select})", "inboxes waiting")]),
-    ("Reports that do not count", "By reason; docs/security.md says what each is.", "short", 8, [(rate("tidegate_cloud_reports_dropped_total", "reason"), "{{reason}}")]),
-    ("Assignments", "Put into inboxes.", "short", 8, [(rate("tidegate_cloud_assignments_total", "result"), "{{result}}")]),
+    ("Gateways", "Gateways that are online (present) or offline (away).", "short", 8, [("max by (state) (tidegate_cloud_gateways{$select})", "{{state}}")]),
+    ("Rollouts", "Active and paused rollouts, the leader, and inbox writes waiting for a retry.", "short", 8, [("max(tidegate_cloud_rollouts_active{$select})", "active"), ("max(tidegate_cloud_rollouts_paused{$select})", "paused"), ("tidegate_cloud_leader{$select}", "leader {{instance}}"), ("max(tidegate_cloud_inboxes_waiting{$select})", "inboxes waiting")]),
+    ("Dropped reports", "Gateway reports dropped, by reason. See docs/security.md.", "short", 8, [(rate("tidegate_cloud_reports_dropped_total", "reason"), "{{reason}}")]),
+    ("Assignments", "Assignments written to gateway inboxes, by result.", "short", 8, [(rate("tidegate_cloud_assignments_total", "result"), "{{result}}")]),
 ]
 
 MODELS = [
     "On the gateways",
-    ("Gateways by version", "Of each model that is in use.", "short", 12, [('count_values by (model) ("version", tidegate_model_version{$select})', "{{model}} {{version}}")]),
-    ("What became of assigned models", "Per hour.", "short", 6, [("sum by (outcome) (increase(tidegate_model_outcomes_total{$select}[1h]))", "{{outcome}}")]),
-    ("Still to be fetched", "Of the models that are on their way.", "bytes", 6, [("sum by (instance) (tidegate_model_lacking_bytes{$select})", "{{instance}}")]),
+    ("Gateways by version", "Number of gateways on each version of an active model.", "short", 12, [('count_values by (model) ("version", tidegate_model_version{$select})', "{{model}} {{version}}")]),
+    ("Model assignment results", "Results per hour.", "short", 6, [("sum by (outcome) (increase(tidegate_model_outcomes_total{$select}[1h]))", "{{outcome}}")]),
+    ("Remaining downloads", "Model bytes left to download.", "bytes", 6, [("sum by (instance) (tidegate_model_fetch_remaining_bytes{$select})", "{{instance}}")]),
     "Scoring (builds with inference)",
-    ("Scored and not", "Events, by model and reason.", "short", 8, [("sum by (model) (rate(tidegate_inference_scored_events_total{$select}[$__rate_interval]))", "scored {{model}}"), ("sum by (reason) (rate(tidegate_inference_unscored_events_total{$select}[$__rate_interval]))", "not: {{reason}}")]),
-    ("Alarms", "Made of scores, and those that the outbox did not take.", "short", 8, [("sum(rate(tidegate_inference_alarms_total{$select}[$__rate_interval]))", "made"), ("sum(rate(tidegate_inference_alarms_lost_total{$select}[$__rate_interval]))", "lost")]),
-    ("Candidate against the one in use", "Events that both have scored, and those of which one alone would have made an alarm.", "short", 8, [("sum(rate(tidegate_inference_compared_events_total{$select}[$__rate_interval]))", "compared"), ("sum(rate(tidegate_inference_disagreements_total{$select}[$__rate_interval]))", "disagree")]),
+    ("Scored and unscored events", "Scored events by model, and unscored events by reason.", "short", 8, [("sum by (model) (rate(tidegate_inference_scored_events_total{$select}[$__rate_interval]))", "scored {{model}}"), ("sum by (reason) (rate(tidegate_inference_unscored_events_total{$select}[$__rate_interval]))", "unscored: {{reason}}")]),
+    ("Alarms", "Alarms raised from scores, and alarms that the outbox rejected.", "short", 8, [("sum(rate(tidegate_inference_alarms_total{$select}[$__rate_interval]))", "raised"), ("sum(rate(tidegate_inference_alarms_lost_total{$select}[$__rate_interval]))", "lost")]),
+    ("Shadow vs. active model", "Events scored by both versions, and events for which only one would raise an alarm.", "short", 8, [("sum(rate(tidegate_inference_compared_events_total{$select}[$__rate_interval]))", "compared"), ("sum(rate(tidegate_inference_disagreements_total{$select}[$__rate_interval]))", "disagree")]),
     "In the cloud",
-    ("Published", "Versions, per day.", "short", 8, [('sum(increase(tidegate_cloud_models_published_total{job="tidegate-cloud"}[1d]))', "versions")]),
-    ("Packs", "Bytes of what no earlier version has.", "bytes", 8, [('sum(increase(tidegate_cloud_models_pack_bytes_total{job="tidegate-cloud"}[1d]))', "bytes")]),
-    # Not an increase: a reason appears with its first refusal, which would not count.
-    ("Refused", "Since the processes were started, by reason; docs/models.md says what each is.", "short", 8, [('sum by (reason) (tidegate_cloud_models_refused_total{job="tidegate-cloud"})', "{{reason}}")]),
+    ("Published", "Model versions published per day.", "short", 8, [('sum(increase(tidegate_cloud_models_published_total{job="tidegate-cloud"}[1d]))', "versions")]),
+    ("Packs", "Bytes published per day that are not part of an earlier version.", "bytes", 8, [('sum(increase(tidegate_cloud_models_pack_bytes_total{job="tidegate-cloud"}[1d]))', "bytes")]),
+    # Not increase(): a series first appears with its first rejection, which increase() would miss.
+    ("Rejected", "Rejections since the processes started, by reason. See docs/models.md.", "short", 8, [('sum by (reason) (tidegate_cloud_models_refused_total{job="tidegate-cloud"})', "{{reason}}")]),
 ]
 
 

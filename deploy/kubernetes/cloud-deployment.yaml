@@ -1,7 +1,7 @@
-# Made from deploy/helm/tidegate by deploy/check-kubernetes.sh --write.
+# Generated from deploy/helm/tidegate by deploy/check-kubernetes.sh --write.
 ---
 # Source: tidegate/templates/cloud-deployment.yaml
-# Port 8900 shows events and audit to everybody who reaches it.
+# Anyone who can reach port 8900 can read events and the audit.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -10,7 +10,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: cloud
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   podSelector:
     matchLabels:
@@ -28,7 +28,7 @@ spec:
         - {protocol: TCP, port: http}
 ---
 # Source: tidegate/templates/cloud-deployment.yaml
-# With one process "minAvailable: 1" would keep a node from ever being drained. While the pod moves, events wait in Pulsar.
+# With one replica, "minAvailable: 1" would block node drains forever. While the pod moves, events wait in Pulsar.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -37,7 +37,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: cloud
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   maxUnavailable: 1
   selector:
@@ -55,7 +55,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: cloud
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 automountServiceAccountToken: false
 ---
 # Source: tidegate/templates/cloud-deployment.yaml
@@ -67,7 +67,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: cloud
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 data:
   cloud.toml: |
     [pulsar]
@@ -100,7 +100,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: cloud
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
   annotations:
     helm.sh/resource-policy: keep # the stored events outlive the release
 spec:
@@ -117,7 +117,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: cloud
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   selector:
     app.kubernetes.io/name: tidegate
@@ -127,8 +127,8 @@ spec:
     - {name: http, port: 8900, targetPort: http}
 ---
 # Source: tidegate/templates/cloud-deployment.yaml
-# One node at a time has the volume, so there is no second process beside it, not even during an update; meanwhile events wait in
-# Pulsar. With a database as the only sink there may be several (docs/sinks.md).
+# Only one node can mount the volume, so only one process runs, even during an update. In the meantime, events wait in
+# Pulsar. If a database is the only sink, several replicas can run (docs/sinks.md).
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -137,7 +137,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: cloud
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   replicas: 1
   strategy: {type: Recreate}
@@ -152,13 +152,13 @@ spec:
         app.kubernetes.io/name: tidegate
         app.kubernetes.io/instance: tidegate
         app.kubernetes.io/component: cloud
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
       annotations:
-        tidegate/config: b0e3a54ef01b55edcdf9c1104795d3a1af66c35012f40dda6a36f0a18e2dc625 # another configuration is another pod
+        tidegate/config: b0e3a54ef01b55edcdf9c1104795d3a1af66c35012f40dda6a36f0a18e2dc625 # recreates the pod when the configuration changes
     spec:
       serviceAccountName: tidegate-cloud
       automountServiceAccountToken: false
-      # Kubernetes would set TIDEGATE_…_PORT and the like for the services here, and Tidegate reads variables of that form.
+      # Service links would set variables such as TIDEGATE_…_PORT, which Tidegate would read as configuration.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -170,7 +170,7 @@ spec:
       terminationGracePeriodSeconds: 45
       containers:
         - name: cloud
-          image: "tidegate:0.1.0"
+          image: "tidegate:0.2.0"
           imagePullPolicy: IfNotPresent
           args: [cloud, --config, /etc/tidegate/config/cloud.toml]
           ports:
@@ -178,7 +178,7 @@ spec:
           startupProbe:
             httpGet: {path: /healthz, port: http, scheme: HTTP}
             periodSeconds: 2
-            failureThreshold: 60 # a large backlog is read through at the start
+            failureThreshold: 60 # startup may have to read a large backlog
           livenessProbe:
             httpGet: {path: /healthz, port: http, scheme: HTTP}
             periodSeconds: 10

@@ -1,4 +1,4 @@
-# Made from deploy/helm/tidegate by deploy/check-kubernetes.sh --write.
+# Generated from deploy/helm/tidegate by deploy/check-kubernetes.sh --write.
 ---
 # Source: tidegate/templates/edge-daemonset.yaml
 apiVersion: v1
@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: edge
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 automountServiceAccountToken: false
 ---
 # Source: tidegate/templates/edge-daemonset.yaml
@@ -21,7 +21,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: edge
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 data:
   edge.toml: |
     [node]
@@ -51,7 +51,7 @@ data:
     format = "json"
 ---
 # Source: tidegate/templates/edge-daemonset.yaml
-# For Prometheus to find all of them.
+# A headless service, so that Prometheus can discover every gateway.
 apiVersion: v1
 kind: Service
 metadata:
@@ -60,7 +60,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: edge
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -72,7 +72,7 @@ spec:
     - {name: http, port: 8800, targetPort: http}
 ---
 # Source: tidegate/templates/edge-daemonset.yaml
-# One on each gateway. Never two on one node: a second process on the same directory does not start.
+# Exactly one pod per gateway: a second process cannot start on the same data directory.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -81,7 +81,7 @@ metadata:
     app.kubernetes.io/name: tidegate
     app.kubernetes.io/instance: tidegate
     app.kubernetes.io/component: edge
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   selector:
     matchLabels:
@@ -98,13 +98,13 @@ spec:
         app.kubernetes.io/name: tidegate
         app.kubernetes.io/instance: tidegate
         app.kubernetes.io/component: edge
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
       annotations:
-        tidegate/config: 386259790489ffa95d00f4bc05397b8e9d418156f5730d12060be1d07b3b5b1c # another configuration is another pod
+        tidegate/config: 386259790489ffa95d00f4bc05397b8e9d418156f5730d12060be1d07b3b5b1c # recreates the pod when the configuration changes
     spec:
       serviceAccountName: tidegate-edge
       automountServiceAccountToken: false
-      # Kubernetes would set TIDEGATE_…_PORT and the like for the services here, and Tidegate reads variables of that form.
+      # Service links would set variables such as TIDEGATE_…_PORT, which Tidegate would read as configuration.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -116,11 +116,11 @@ spec:
       terminationGracePeriodSeconds: 45
       containers:
         - name: edge
-          image: "tidegate:0.1.0"
+          image: "tidegate:0.2.0"
           imagePullPolicy: IfNotPresent
           args: [edge, --config, /etc/tidegate/config/edge.toml]
           env:
-            - name: TIDEGATE_NODE_ID # letters, digits, - and _: node names with dots need one of their own
+            - name: TIDEGATE_NODE_ID # only letters, digits, - and _; a node whose name has dots needs a separate ID
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           ports:
             - {name: http, containerPort: 8800}
@@ -129,7 +129,7 @@ spec:
           startupProbe:
             httpGet: {path: /healthz, port: http, scheme: HTTP}
             periodSeconds: 2
-            failureThreshold: 60 # a large backlog is read through at the start
+            failureThreshold: 60 # startup may have to read a large backlog
           livenessProbe:
             httpGet: {path: /healthz, port: http, scheme: HTTP}
             periodSeconds: 10
@@ -163,7 +163,7 @@ spec:
           secret: {secretName: tidegate-tls, defaultMode: 0440}
         - name: devices
           secret: {secretName: tidegate-devices, defaultMode: 0440}
-        # Outlives the pod, as what was acknowledged must. "Directory": it must be there with the right owner, see values.yaml;
-        # one that the kubelet makes would be root's.
+        # Acknowledged events must outlive the pod. The directory must already exist with the right owner (see values.yaml);
+        # if the kubelet created it, root would own it.
         - name: data
           hostPath: {path: /var/lib/tidegate, type: Directory}

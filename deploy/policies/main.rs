@@ -1,10 +1,10 @@
-//! Evaluates policies in Rego without OPA, with the interpreter that Tidegate has for its own:
+//! Evaluates Rego policies without OPA, using the same interpreter as Tidegate:
 //!
 //! ```text
 //! cargo run --package tidegate-policies -- deploy/policies OBJECT.json…
 //! ```
-//! Runs every rule whose name begins with `test_`, then asks `data.tidegate.manifests.deny` for each object. Exit code 1 when a
-//! test fails or something is denied.
+//! Runs every rule whose name begins with `test_`, then evaluates `data.tidegate.manifests.deny` for each object.
+//! Exits with 1 if a test fails or an object is denied.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// How many tests and objects failed; each is printed.
+/// Prints each failed test and denied object, and returns their number.
 fn check(policies: &Path, objects: &[PathBuf]) -> Outcome<usize> {
     let (mut engine, mut tests) = (Engine::new(), Vec::new());
     for entry in fs::read_dir(policies)? {

@@ -1,5 +1,5 @@
-# What no manifest of ours may lack: deploy/check-kubernetes.sh asks for every document in deploy/kubernetes. "input" is one
-# Kubernetes object. It passes when "deny" is empty. Only builtins that every Rego engine has.
+# Requirements for our manifests. deploy/check-kubernetes.sh evaluates them for every document in deploy/kubernetes. "input" is one
+# Kubernetes object, which passes when "deny" is empty. Uses only built-ins that every Rego engine supports.
 
 package tidegate.manifests
 
@@ -19,13 +19,13 @@ deny contains sprintf("%s: resources.requests.%s is missing", [container.name, w
 	not container.resources.requests[what]
 }
 
-# No limit for the processor: it would slow a gateway down while others idle.
+# No CPU limit is required: it would throttle a gateway even when the node is idle.
 deny contains sprintf("%s: resources.limits.memory is missing", [container.name]) if {
 	some container in containers
 	not container.resources.limits.memory
 }
 
-deny contains sprintf("%s: must run as somebody else than root (runAsNonRoot: true)", [container.name]) if {
+deny contains sprintf("%s: must run as a non-root user (runAsNonRoot: true)", [container.name]) if {
 	some container in containers
 	not security(container, "runAsNonRoot") == true
 }
@@ -65,7 +65,7 @@ deny contains sprintf("%s: seccompProfile must be RuntimeDefault or Localhost", 
 	not filtered(container)
 }
 
-deny contains sprintf("%s: the image %s must have a tag or digest that stays what it is", [container.name, container.image]) if {
+deny contains sprintf("%s: the image %s must have a fixed tag or a digest", [container.name, container.image]) if {
 	some container in containers
 	not pinned(container.image)
 }
@@ -95,7 +95,7 @@ deny contains sprintf("%s must be false", [what]) if {
 
 init_names contains container.name if some container in pod.initContainers
 
-# The container's own setting wins over the pod's.
+# The container's own setting overrides the pod's.
 security(container, key) := container.securityContext[key]
 
 security(container, key) := pod.securityContext[key] if not has(container, key)
@@ -108,7 +108,7 @@ filtered(container) if security(container, "seccompProfile").type in {"RuntimeDe
 
 pinned(image) if contains(image, "@sha256:")
 
-# After the last slash: a registry may have a port.
+# Look only after the last slash, because the registry may have a port.
 pinned(image) if {
 	parts := split(image, "/")
 	name := split(parts[count(parts) - 1], ":")

@@ -25,7 +25,7 @@ good := {
 
 container := good.spec.template.spec.containers[0]
 
-# Each way to spoil its container, and the one refusal that must come of it. No json.patch: not every engine has it.
+# Each invalid container, keyed by the one denial that it must cause. Avoids json.patch, which some engines lack.
 lacks := {
 	"edge: resources.requests.cpu is missing": "resources/requests/cpu",
 	"edge: resources.requests.memory is missing": "resources/requests/memory",
@@ -38,13 +38,13 @@ lacks := {
 }
 
 has := {
-	"edge: must run as somebody else than root (runAsNonRoot: true)": {"securityContext": {"runAsNonRoot": false}},
+	"edge: must run as a non-root user (runAsNonRoot: true)": {"securityContext": {"runAsNonRoot": false}},
 	"edge: runAsUser must not be 0": {"securityContext": {"runAsUser": 0}},
 	"edge: must not be privileged": {"securityContext": {"privileged": true}},
 	"edge: adds capabilities": {"securityContext": {"capabilities": {"add": ["NET_ADMIN"]}}},
 	"edge: seccompProfile must be RuntimeDefault or Localhost": {"securityContext": {"seccompProfile": {"type": "Unconfined"}}},
-	"edge: the image tidegate:latest must have a tag or digest that stays what it is": {"image": "tidegate:latest"},
-	"edge: the image r:5000/tidegate must have a tag or digest that stays what it is": {"image": "r:5000/tidegate"},
+	"edge: the image tidegate:latest must have a fixed tag or a digest": {"image": "tidegate:latest"},
+	"edge: the image r:5000/tidegate must have a fixed tag or a digest": {"image": "r:5000/tidegate"},
 }
 
 with_pod(changes) := object.union(good, {"spec": {"template": {"spec": changes}}})

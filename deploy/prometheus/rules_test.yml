@@ -2,7 +2,7 @@
 rule_files: [rules.yml]
 evaluation_interval: 1m
 tests:
-  - name: gateways and cloud processes that do not answer, and one that is started anew
+  - name: gateways and cloud processes that are down, and one that only restarts
     interval: 1m
     input_series:
       - {series: 'up{job="tidegate-edge", instance="press-7"}', values: "1x10 0x30"}
@@ -14,16 +14,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: tidegate-edge, instance: press-7}
             exp_annotations:
-              summary: press-7 does not answer
-              description: Devices get no answers, or the network to it is down. What was acknowledged is on its disk.
+              summary: press-7 is not responding
+              description: The gateway is down or unreachable. Acknowledged events are safe on its disk.
       - alertname: TidegateCloudDown
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: critical, job: tidegate-cloud, instance: cloud}
             exp_annotations:
-              summary: cloud does not answer
-              description: Events wait in Pulsar for as long as its retention lasts.
-  - name: a gateway that ends every five minutes and answers in between, and one that was updated twice
+              summary: cloud is not responding
+              description: Events wait in Pulsar until its retention period ends.
+  - name: a gateway that crashes every five minutes, and one that was upgraded twice
     interval: 1m
     input_series:
       - {series: 'tidegate_start_timestamp_seconds{instance="press-7"}', values: "100x60 400x4 700x4 1000x4 1300x4 1300x120"}
@@ -35,15 +35,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
-              summary: press-7 was started anew 4 times within an hour
-              description: Something ends it again and again. Its log, and systemctl status there, say what. What was acknowledged is on its disk.
+              summary: press-7 restarted 4 times in the last hour
+              description: The process keeps exiting. Check its log and systemctl status. Acknowledged events are safe on disk.
       - {alertname: TidegateRestarts, eval_time: 130m, exp_alerts: []}
-  - name: a lane that waits and gets nothing confirmed, beside one that is only busy
+  - name: a stalled lane, and one that is only busy
     interval: 1m
     input_series:
       - {series: 'tidegate_outbox_backlog_events{instance="press-7", lane="telemetry"}', values: "10+10x60"}
       - {series: 'tidegate_uplink_confirmed_events_total{instance="press-7", lane="telemetry"}', values: "500x60"}
-      - {series: 'tidegate_uplink_held{instance="press-7", lane="telemetry"}', values: "0x60"}
+      - {series: 'tidegate_uplink_paused{instance="press-7", lane="telemetry"}', values: "0x60"}
       - {series: 'tidegate_outbox_backlog_events{instance="press-8", lane="telemetry"}', values: "10+10x60"}
       - {series: 'tidegate_uplink_confirmed_events_total{instance="press-8", lane="telemetry"}', values: "500+30x60"}
     alert_rule_test:
@@ -53,25 +53,25 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7, lane: telemetry}
             exp_annotations:
-              summary: "press-7: lane telemetry waits, and Pulsar confirms nothing"
-              description: The link, the broker or the credentials. /v1/status has the last error of each lane. Events are safe until the disk budget is used up.
-  - name: a gateway that is idle, and one that is not to send during the day, are not stalled
+              summary: "press-7: lane telemetry has a backlog, but Pulsar is not confirming events"
+              description: Check the network, the broker and the credentials. /v1/status shows the last error of each lane. Events are safe until the disk budget is used up.
+  - name: an idle gateway and one that is paused during the day are not stalled
     interval: 1m
     input_series:
       - {series: 'tidegate_outbox_backlog_events{instance="press-6", lane="telemetry"}', values: "10+10x60"}
       - {series: 'tidegate_uplink_confirmed_events_total{instance="press-6", lane="telemetry"}', values: "500x60"}
-      - {series: 'tidegate_uplink_held{instance="press-6", lane="telemetry"}', values: "1x60"}
+      - {series: 'tidegate_uplink_paused{instance="press-6", lane="telemetry"}', values: "1x60"}
       - {series: 'tidegate_outbox_backlog_events{instance="press-7", lane="telemetry"}', values: "0x60"}
       - {series: 'tidegate_uplink_confirmed_events_total{instance="press-7", lane="telemetry"}', values: "500x60"}
     alert_rule_test:
       - {alertname: TidegateUplinkStalled, eval_time: 50m, exp_alerts: []}
-  - name: a gateway whose disk fills, and gives up old events once it is full
+  - name: a gateway whose disk fills, and evicts old events once it is full
     interval: 1m
     input_series:
       - {series: 'tidegate_outbox_room_ratio{instance="press-7"}', values: "0.3 0.25 0.15x60"}
       - {series: 'tidegate_outbox_room_ratio{instance="press-8"}', values: "0.5x60"}
-      - {series: 'tidegate_outbox_given_up_events_total{instance="press-7", lane="telemetry", reason="full"}', values: "0x30 900x200"}
-      - {series: 'tidegate_outbox_given_up_events_total{instance="press-7", lane="telemetry", reason="dead-letter"}', values: "0 1x230"}
+      - {series: 'tidegate_outbox_discarded_events_total{instance="press-7", lane="telemetry", reason="full"}', values: "0x30 900x200"}
+      - {series: 'tidegate_outbox_discarded_events_total{instance="press-7", lane="telemetry", reason="dead-letter"}', values: "0 1x230"}
     alert_rule_test:
       - {alertname: TidegateDiskNearlyFull, eval_time: 5m, exp_alerts: []}
       - alertname: TidegateDiskNearlyFull
@@ -79,16 +79,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
-              summary: "press-7: only 15% of outbox.max_bytes are left for new events"
-              description: Then devices get 503, or old events go (on_full). Mend the link, make room on the file system, or set an outbox.max_bytes that fits.
+              summary: "press-7: only 15% of outbox.max_bytes is left for new events"
+              description: When the outbox is full, devices get 503 or old events are evicted (on_full). Restore the uplink, free disk space, or adjust outbox.max_bytes.
       - {alertname: TidegateEventsGivenUp, eval_time: 25m, exp_alerts: []}
       - alertname: TidegateEventsGivenUp
         eval_time: 35m
         exp_alerts:
           - exp_labels: {severity: critical, instance: press-7, lane: telemetry}
             exp_annotations:
-              summary: press-7 gives up old events of lane telemetry
-              description: There is no room, and the lane's on_full lets them go. Mend the link, or raise outbox.max_bytes; tidegate audit counts them.
+              summary: press-7 is evicting old events from lane telemetry
+              description: The outbox is full and the lane's on_full policy allows eviction. Restore the uplink or raise outbox.max_bytes. Run tidegate audit to count the evicted events.
       - {alertname: TidegateEventsGivenUp, eval_time: 3h, exp_alerts: []}
   - name: a backlog that gets older than six hours, and one that drains
     interval: 1m
@@ -102,9 +102,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7, lane: telemetry}
             exp_annotations:
-              summary: "press-7: lane telemetry holds events of 7h 0m 0s ago"
-              description: It drains slower than it fills, or not at all. Compare the rates of committed and confirmed events.
-  - name: a disk that fails once for one event, and is slow afterwards, beside a good one
+              summary: "press-7: the oldest undelivered event in lane telemetry is 7h 0m 0s old"
+              description: The lane is draining too slowly or not at all. Compare the rates of committed and confirmed events.
+  - name: a disk that fails once and is slow afterward, and a healthy one
     interval: 1m
     input_series:
       - {series: 'tidegate_outbox_refused_events_total{instance="press-7", lane="telemetry"}', values: "0x10 1x60"}
@@ -121,17 +121,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: press-7, lane: telemetry}
             exp_annotations:
-              summary: press-7 refuses events on lane telemetry
-              description: The disk budget is used up (outbox.max_bytes) or the disk fails; devices get 503 and must keep their events.
+              summary: press-7 is rejecting events on lane telemetry
+              description: The disk budget (outbox.max_bytes) is used up or the disk is failing. Devices get 503 and must keep their events.
       - {alertname: TidegateEventsRefused, eval_time: 25m, exp_alerts: []}
       - alertname: TidegateCommitSlow
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7, lane: telemetry}
             exp_annotations:
-              summary: "press-7: 1 % of the commits of lane telemetry take more than a second"
-              description: A worn or overloaded disk; every answer to a device waits for it.
-  - name: events that Pulsar refuses, until somebody drops them
+              summary: "press-7: more than 1% of commits in lane telemetry take over a second"
+              description: The disk may be worn or overloaded. Every response to a device waits for a commit.
+  - name: events that Pulsar rejects, until an operator drops them
     interval: 1m
     input_series:
       - {series: 'tidegate_outbox_dead_letters{instance="press-7", lane="telemetry"}', values: "0x10 3x20 0x20"}
@@ -141,10 +141,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7, lane: telemetry}
             exp_annotations:
-              summary: "press-7: Pulsar refused 3 events of lane telemetry for themselves"
-              description: "Too large for it, for example. They are kept on the gateway: tidegate outbox dead list says why, retry and drop decide."
+              summary: "press-7: Pulsar permanently rejected 3 events in lane telemetry"
+              description: The events may be too large, for example. They are kept on the gateway as dead letters. Run tidegate outbox dead-letters list to see why, then retry or drop them.
       - {alertname: TidegateDeadLetters, eval_time: 40m, exp_alerts: []}
-  - name: a journal that fails, and files with mistakes
+  - name: a failing journal, and invalid files
     interval: 1m
     input_series:
       - {series: 'tidegate_journal_failing{instance="press-7", journal="mqtt"}', values: "0x5 1x20"}
@@ -159,23 +159,23 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: press-7, journal: mqtt}
             exp_annotations:
-              summary: "press-7: the journal mqtt fails"
-              description: MQTT sessions or commands are not acknowledged any more; events still are. Look at the disk.
+              summary: "press-7: journal mqtt is failing"
+              description: Changes to MQTT sessions or commands are no longer acknowledged. Events are not affected. Check the disk.
       - alertname: TidegateIdentityFileBad
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7, file: devices}
             exp_annotations:
-              summary: "press-7: the changed devices file is not in force"
-              description: Something in it is wrong; the state before stays, and after a start whom it names is kept out. The log names the line.
+              summary: "press-7: the changed devices file was not applied"
+              description: The file is invalid. The previous version stays in effect, but after a restart the clients that depend on it are denied. The log shows the line with the error.
       - alertname: TidegateTlsFilesBad
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-8}
             exp_annotations:
-              summary: "press-8: changed TLS files are not in force"
-              description: The certificate and its key do not fit, or cannot be read. The ones before stay in use.
-  - name: a disk that hangs, beside one that is slow now and then
+              summary: "press-8: the changed TLS files were not applied"
+              description: The certificate and key do not match or cannot be read. The previous ones stay in use.
+  - name: a hung disk, and one that is occasionally slow
     interval: 1m
     input_series:
       - {series: 'tidegate_oldest_work_seconds{instance="press-7"}', values: "0 0 0 60+60x10"}
@@ -186,9 +186,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: press-7}
             exp_annotations:
-              summary: "press-7: its disk has not answered for 3m 0s"
-              description: Devices get no 202 and must keep their events; in the cloud they wait in Pulsar. Look at dmesg; a restart does not mend a disk.
-  - name: a clock that starts an hour late, one that is set after five minutes, and one that goes right
+              summary: "press-7: the disk has not responded for 3m 0s"
+              description: Events are not acknowledged, so devices must keep them. On a cloud process, events wait in Pulsar. Check dmesg; restarting Tidegate does not fix a disk.
+  - name: a clock that is an hour behind, one that is corrected after five minutes, and an accurate one
     interval: 1m
     input_series:
       - {series: 'tidegate_clock_timestamp_seconds{instance="press-7"}', values: "-3600+60x60"}
@@ -200,9 +200,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
-              summary: "press-7: its clock is 1h 0m 0s off"
-              description: Events of devices that tell no time get the wrong one, and good certificates look expired. timedatectl there. If all say so, it is Prometheus's own clock.
-  - name: a power cut that takes events, another one that takes as many three days later, and damage that is found in between
+              summary: "press-7: the clock is off by 1h 0m 0s"
+              description: Events without a device timestamp get the wrong time, and valid certificates can appear expired. Check timedatectl. If this fires for every instance, check the clock of the Prometheus server.
+  - name: two power failures that lose the same number of events three days apart, and corruption found in between
     interval: 5m
     input_series:
       - {series: 'tidegate_start_timestamp_seconds{instance="press-7"}', values: "100x11 400x863 700x1000"}
@@ -216,19 +216,19 @@ tests:
         exp_alerts: &lost
           - exp_labels: {severity: critical, instance: press-7, lane: telemetry}
             exp_annotations:
-              summary: "press-7: 200 events of lane telemetry are lost"
-              description: &why Damaged on disk, or gone in a power cut with outbox.durability = "os". The log names the places and the reason; tidegate audit counts them also when this is over.
+              summary: "press-7: 200 events in lane telemetry were lost"
+              description: &why The events were corrupted on disk, or lost in a power failure with outbox.durability = "os". The log shows the positions and the reason. Run tidegate audit to count them, even after this alert clears.
       - {alertname: TidegateEventsLost, eval_time: 24h, exp_alerts: *lost}
       - {alertname: TidegateEventsLost, eval_time: 26h, exp_alerts: []}
       - alertname: TidegateEventsLost
         eval_time: 31h
         exp_alerts:
           - exp_labels: {severity: critical, instance: press-8, lane: telemetry}
-            exp_annotations: {summary: "press-8: 3 events of lane telemetry are lost", description: *why}
+            exp_annotations: {summary: "press-8: 3 events in lane telemetry were lost", description: *why}
       - {alertname: TidegateEventsLost, eval_time: 72h, exp_alerts: []}
       - {alertname: TidegateEventsLost, eval_time: 74h, exp_alerts: *lost}
       - {alertname: TidegateEventsLost, eval_time: 99h, exp_alerts: []}
-  - name: what was lost, and then a restart; and what is lost already when Prometheus first looks
+  - name: a loss followed by a restart, and a loss before the first scrape
     interval: 5m
     input_series:
       - {series: 'tidegate_start_timestamp_seconds{instance="press-7"}', values: "100x599 400x600"}
@@ -241,8 +241,8 @@ tests:
         eval_time: 59h
         exp_alerts:
           - exp_labels: {severity: critical, instance: press-8, lane: telemetry}
-            exp_annotations: {summary: "press-8: 3 events of lane telemetry are lost", description: *why}
-  - name: a control link that is lost for two days, and one that was never there
+            exp_annotations: {summary: "press-8: 3 events in lane telemetry were lost", description: *why}
+  - name: a control link that is down for two days, and one that never connected
     interval: 1m
     input_series:
       - {series: 'tidegate_control_connected{instance="press-7"}', values: "1x10 0x2880 1x60"}
@@ -254,11 +254,11 @@ tests:
         exp_alerts: &unlinked
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
-              summary: press-7 has had no control link for half an hour
-              description: It takes no commands and configuration from the cloud until it is back.
+              summary: "press-7: the control link has been down for 30 minutes"
+              description: The gateway cannot receive commands or configuration from the cloud until the link is restored.
       - {alertname: TidegateControlLinkDown, eval_time: 47h, exp_alerts: *unlinked}
       - {alertname: TidegateControlLinkDown, eval_time: 49h, exp_alerts: []}
-  - name: a model that is taken back, the first one ever to fail there, and one that is put to use
+  - name: a reverted model that is the gateway's first failure, and one that is activated
     interval: 1m
     input_series:
       - {series: 'tidegate_model_outcomes_total{instance="press-7", outcome="reverted"}', values: "0x30 1x100"}
@@ -272,10 +272,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
-              summary: press-7 has refused a model, or taken one back
-              description: "The version before is in use, if there is one. The gateway's log says which model, and why; so does tidegate nodes --json."
+              summary: press-7 rejected or reverted a model
+              description: The previous version, if any, stays active. The gateway's log and tidegate nodes --json show the model and the reason.
       - {alertname: TidegateModelFailed, eval_time: 100m, exp_alerts: []}
-  - name: a model that cannot be loaded, one that is late now and then, and one whose events have other fields
+  - name: a model that cannot be loaded, one that is occasionally late, and one whose events have different fields
     interval: 1m
     input_series:
       - {series: 'tidegate_inference_scored_events_total{instance="press-7", model="anomaly", role="active"}', values: "500x60"}
@@ -291,9 +291,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7, model: anomaly}
             exp_annotations:
-              summary: "press-7: most events have no score of model anomaly"
-              description: They are stored without it, and no alarm is made of them. The metric's label reason says why, and the log if the model cannot be loaded.
-  - name: pods of the cloud that move with an upgrade, and two hours later cannot be started anywhere
+              summary: "press-7: model anomaly is not scoring most events"
+              description: The events are stored without a score and raise no alarms. Check the metric's reason label, and the log if the model cannot be loaded.
+  - name: cloud pods that move during an upgrade and cannot be scheduled two hours later
     interval: 1m
     input_series:
       - {series: 'up{job="tidegate-cloud", instance="10.0.0.1:8900", pod="cloud-a", node="n1", version="1"}', values: "1x60 stale"}
@@ -307,8 +307,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: tidegate-cloud}
             exp_annotations:
-              summary: There is no cloud process any more
-              description: Events wait in Pulsar for as long as its retention lasts. In Kubernetes, kubectl get pods and describe say why none is started.
+              summary: No cloud process is running
+              description: Events wait in Pulsar until its retention period ends. On Kubernetes, run kubectl get pods and kubectl describe to see why no pod starts.
   - name: two processes that cannot reach Pulsar for a day, and two of which one stores
     interval: 1m
     input_series:
@@ -323,9 +323,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, lane: telemetry, sink: files}
             exp_annotations:
-              summary: Nobody stores events of lane telemetry in files
-              description: Pulsar is away, refuses the cloud's credentials, or the sink fails. /v1/status says which. Events wait in Pulsar.
-  - name: a broker that was started anew, beside one that goes away again and again
+              summary: No cloud process is storing lane telemetry in files
+              description: Pulsar is unreachable, Pulsar rejects the cloud's credentials, or the sink is failing. See /v1/status for the cause. Events wait in Pulsar.
+  - name: a broker that restarted once, and one that keeps disconnecting
     interval: 1m
     input_series:
       - {series: 'tidegate_cloud_consumer_restarts_total{instance="a", lane="telemetry", sink="files"}', values: "0x5 12 24x60"}
@@ -337,9 +337,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: b, lane: telemetry, sink: files}
             exp_annotations:
-              summary: "b: consumers of lane telemetry are made again and again"
-              description: The broker goes away or refuses; /v1/status has the reason.
-  - name: a bridge that connects again, one that does not, and one that is taken out while it is down
+              summary: "b: the consumers of lane telemetry keep restarting"
+              description: The broker keeps disconnecting or rejecting them. See /v1/status for the cause.
+  - name: a bridge that reconnects, one that does not, and one that is removed while it is down
     interval: 1m
     input_series:
       - {series: 'tidegate_bridge_connected{instance="press-7", bridge="hall"}', values: "1 0x5 1x60"}
@@ -351,8 +351,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7, bridge: oven}
             exp_annotations:
-              summary: "press-7: the bridge oven is not connected"
-              description: The other broker keeps messages for it only as far as its own limits allow. bridges in /v1/status has the last error.
+              summary: "press-7: bridge oven is disconnected"
+              description: The remote broker queues messages only up to its own limits. See bridges in /v1/status for the last error.
   - name: a sink that was added to an old installation, whose pod moves after an hour's outage two days later, and then a real loss
     interval: 1m
     input_series:
@@ -365,14 +365,14 @@ tests:
         exp_alerts: &missing
           - exp_labels: {severity: critical, lane: telemetry, sink: files}
             exp_annotations:
-              summary: More sequences of lane telemetry are missing in files than a day ago
-              description: "GET /v1/audit says of which gateways. A new sink, and a second process that keeps files in a directory of its own, look the same."
+              summary: More events of lane telemetry are missing from files than a day ago
+              description: GET /v1/audit shows the affected gateways. A new sink, or a second process that writes files to a separate directory, also triggers this alert.
       - {alertname: TidegateCloudMissing, eval_time: 26h, exp_alerts: []}
       - {alertname: TidegateCloudMissing, eval_time: 50h, exp_alerts: []}
       - {alertname: TidegateCloudMissing, eval_time: 72h30m, exp_alerts: []}
       - {alertname: TidegateCloudMissing, eval_time: 99h, exp_alerts: []}
       - {alertname: TidegateCloudMissing, eval_time: 99h30m, exp_alerts: *missing}
-  - name: what is missing when Prometheus first looks
+  - name: events that are already missing at the first scrape
     interval: 1m
     input_series:
       - {series: 'tidegate_cloud_missing{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", lane="telemetry", sink="files"}', values: "5000x60"}
@@ -390,9 +390,9 @@ tests:
           - exp_labels: {severity: critical, instance: cloud, lane: telemetry, sink: files}
             exp_annotations:
               summary: cloud cannot store events of lane telemetry in files
-              description: /v1/status says why; Pulsar keeps them meanwhile, and other sinks go on.
+              description: See /v1/status for the cause. Pulsar keeps the events in the meantime, and other sinks are not affected.
       - {alertname: TidegateCloudSinkFailing, eval_time: 40m, exp_alerts: []}
-  - name: somebody who guesses passwords over MQTT, and a browser without a token
+  - name: password guessing over MQTT, and a browser without a token
     interval: 1m
     input_series:
       - {series: 'tidegate_identity_refused_total{instance="press-7", reason="bad-credential"}', values: "0x20 40 100x30"}
@@ -404,10 +404,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: info, instance: press-7}
             exp_annotations:
-              summary: "press-7: 300 times somebody came without a right credential in ten minutes"
-              description: audit/refusals.ndjson in its data directory says who.
+              summary: "press-7: 300 failed authentication attempts in 10 minutes"
+              description: See audit/refusals.ndjson in the gateway's data directory for the clients.
       - {alertname: TidegateStrangers, eval_time: 40m, exp_alerts: []}
-  - name: certificates that end in ten days, what devices see and what Pulsar is shown, and one of each that does not
+  - name: server and client certificates that expire in ten days, and one of each that does not
     interval: 1h
     input_series:
       - {series: 'tidegate_tls_certificate_expiry_timestamp_seconds{instance="press-7", file="/tls/server.pem"}', values: "864000x5"}
@@ -420,16 +420,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7, file: /tls/server.pem}
             exp_annotations:
-              summary: "press-7: /tls/server.pem ends in 10d 0h 0m 0s"
-              description: "tidegate keys server --dir … makes the next one; running gateways take it within seconds."
+              summary: "press-7: /tls/server.pem expires in 10d 0h 0m 0s"
+              description: Renew the certificate with tidegate keys server --dir DIR. Running gateways load it within seconds.
       - alertname: TidegateClientCertificateEnds
         eval_time: 0m
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-8, file: /tls/gateway.pem}
             exp_annotations:
-              summary: "press-8: /tls/gateway.pem ends in 10d 0h 0m 0s"
-              description: The gateway shows it to Pulsar or another broker, which refuses it then. Events wait on disk, and no configuration gets there to mend it. Put the next one in its place now.
-  - name: one event that a database refuses, and one message that nobody can read
+              summary: "press-8: /tls/gateway.pem expires in 10d 0h 0m 0s"
+              description: Replace this client certificate now. Once it expires, Pulsar or the bridged broker rejects the gateway. Events then wait on disk, and a fix cannot be pushed from the cloud.
+  - name: one event that a database rejects, and one undecodable message
     interval: 1m
     input_series:
       - {series: 'tidegate_cloud_refused_total{instance="cloud", lane="telemetry", sink="postgres"}', values: "0x10 1x120"}
@@ -440,18 +440,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: cloud, lane: telemetry, sink: postgres}
             exp_annotations:
-              summary: postgres has refused events of lane telemetry
-              description: They are kept aside with the reason, in the table that ends with _rejected.
+              summary: postgres rejected events of lane telemetry
+              description: The events are stored with the reason in the table whose name ends in _rejected.
       - {alertname: TidegateCloudRefused, eval_time: 90m, exp_alerts: []}
       - alertname: TidegateCloudUndecodable
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, instance: cloud, lane: telemetry, sink: postgres}
             exp_annotations:
-              summary: "cloud passed over messages of lane telemetry"
-              description: Somebody else produces to the topic, or it holds what an incompatible version wrote.
+              summary: cloud skipped undecodable messages in lane telemetry
+              description: Another producer is writing to the topic, or the messages come from an incompatible version.
       - {alertname: TidegateCloudUndecodable, eval_time: 90m, exp_alerts: []}
-  - name: what two processes know of gateways, of which one has the lead
+  - name: gateway metrics from two processes, one of which is the leader
     interval: 1m
     input_series:
       - {series: 'tidegate_cloud_gateways{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", state="away"}', values: "0x5 2x60"}
@@ -467,22 +467,22 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: info, state: away}
-            exp_annotations: {summary: 2 gateways are not heard, description: tidegate nodes says which.}
+            exp_annotations: {summary: 2 gateways are offline, description: Run tidegate nodes to list them.}
       - alertname: TidegateReportsForged
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, reason: forged}
             exp_annotations:
-              summary: Reports that do not count (forged)
-              description: "A replaced disk (tidegate nodes NODE --reset-key), or somebody who speaks as a gateway. docs/security.md tells more."
+              summary: Gateway reports are being dropped (forged)
+              description: A gateway's disk was replaced (run tidegate nodes NODE --reset-key), or someone is impersonating a gateway. See docs/security.md.
       - alertname: TidegateInboxesWaiting
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: 4 assignments do not get into their gateways' inboxes
-              description: Pulsar refuses or is away; they are tried again.
-  - name: a token that ends in ten days, one that does not, one that is renewed every hour, and none
+              summary: "4 assignments cannot be written to gateway inboxes"
+              description: Pulsar is unreachable or rejects the writes. The cloud keeps retrying.
+  - name: a token that expires in ten days, one that does not, one that is renewed every hour, and none
     interval: 1h
     input_series:
       - {series: 'tidegate_uplink_token_expiry_timestamp_seconds{instance="press-6"}', values: "0x5"}
@@ -495,14 +495,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
-              summary: "press-7: its token for Pulsar ends in 9d 22h 0m 0s"
-              description: Pulsar refuses the gateway then. Events wait on disk, and no configuration gets there to mend it. Put the next token into uplink.token_file now.
-  - name: a disk that was copied, whose gateway tries now and then to deliver two lanes
+              summary: "press-7: the Pulsar token expires in 9d 22h 0m 0s"
+              description: Write a new token to uplink.token_file now. Once it expires, Pulsar rejects the gateway. Events then wait on disk, and a fix cannot be pushed from the cloud.
+  - name: a cloned disk whose gateway occasionally tries to deliver two lanes
     interval: 1m
     input_series:
-      - {series: 'tidegate_uplink_twin{instance="press-7", lane="alarms"}', values: "0x10 1 0x60"}
-      - {series: 'tidegate_uplink_twin{instance="press-7", lane="telemetry"}', values: "0x10 1x1 0x5 1 0x60"}
-      - {series: 'tidegate_uplink_twin{instance="press-8", lane="telemetry"}', values: "0x70"}
+      - {series: 'tidegate_uplink_duplicate_identity{instance="press-7", lane="alarms"}', values: "0x10 1 0x60"}
+      - {series: 'tidegate_uplink_duplicate_identity{instance="press-7", lane="telemetry"}', values: "0x10 1x1 0x5 1 0x60"}
+      - {series: 'tidegate_uplink_duplicate_identity{instance="press-8", lane="telemetry"}', values: "0x70"}
     alert_rule_test:
       - {alertname: TidegateCopiedDisk, eval_time: 5m, exp_alerts: []}
       - alertname: TidegateCopiedDisk
@@ -510,10 +510,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
-              summary: "press-7: another gateway with the same identity tries to deliver"
-              description: A disk was copied, or set back. Pulsar refuses the younger gateway, whose events are on its disk alone until they get an identity of their own.
+              summary: "press-7: another gateway is using the same identity"
+              description: A disk was cloned or restored from a backup. Pulsar rejects the newer gateway, whose events stay on its disk until it gets its own identity.
       - {alertname: TidegateCopiedDisk, eval_time: 60m, exp_alerts: []}
-  - name: a bridge that is sent what can never be stored, beside one that is not
+  - name: a bridge that receives messages that can never be stored, and one that does not
     interval: 1m
     input_series:
       - {series: 'tidegate_bridge_refused_total{instance="press-7", bridge="old"}', values: "0x10 3x100"}
@@ -525,10 +525,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7, bridge: old}
             exp_annotations:
-              summary: "press-7: messages of the bridge old were refused"
-              description: They can never be stored, and are gone; the others come through. bridges in /v1/status has the reason, and the log the topics.
+              summary: "press-7: messages from bridge old were rejected"
+              description: These messages can never be stored and were dropped. Other messages are not affected. See bridges in /v1/status for the reason, and the log for the topics.
       - {alertname: TidegateBridgeRefused, eval_time: 90m, exp_alerts: []}
-  - name: an MQTT subscriber whose queue was full, and one for whom messages expired
+  - name: an MQTT subscriber whose queue was full, and one whose messages expired
     interval: 1m
     input_series:
       - {series: 'tidegate_mqtt_dropped_total{instance="press-7", reason="full"}', values: "0x10 3x100"}
@@ -542,10 +542,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: press-7}
             exp_annotations:
-              summary: "press-7: an MQTT subscriber does not get everything"
-              description: It is away or slow, and more waits for it than may. These messages were acknowledged to their senders; what goes to Pulsar gets there all the same.
+              summary: press-7 is dropping messages for an MQTT subscriber
+              description: The subscriber is offline or slow, and a queue limit was reached. The dropped messages were already acknowledged to their publishers. Delivery to Pulsar is not affected.
       - {alertname: TidegateMqttQueueFull, eval_time: 90m, exp_alerts: []}
-  - name: a roll-out that stays paused, of which two processes know, and one that is paused for a moment
+  - name: a rollout that stays paused and is reported by two processes, and one that is paused briefly
     interval: 1m
     input_series:
       - {series: 'tidegate_cloud_rollouts_paused{instance="a", pod_template_hash="1", app_kubernetes_io_version="1"}', values: "0x10 1x5 0x60 1x60"}
@@ -557,9 +557,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "Roll-outs that are paused: 1"
-              description: "Too many gateways failed, or an operator paused it. It waits until somebody decides: tidegate rollout list, then show, resume or abort."
-  - name: a roll-out that is aborted eight hours from now, one process begins anew; before that none ever was
+              summary: "Paused rollouts: 1"
+              description: Too many gateways failed, or an operator paused the rollout. Inspect it with tidegate rollout list and show, then resume or abort it.
+  - name: the first aborted rollout, after eight hours, and a process that restarts
     interval: 5m
     input_series:
       - {series: 'tidegate_cloud_rollout_aborted_timestamp_seconds{instance="a", pod_template_hash="1", app_kubernetes_io_version="1"}', values: "0x95 28800x200"}
@@ -571,6 +571,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: A roll-out was aborted, because too many gateways failed
-              description: "Those that had it go back to what they ran before. tidegate rollout list, then show, names them and says why."
+              summary: A rollout was aborted because too many gateways failed
+              description: Gateways that received the change revert to their previous version. Run tidegate rollout list and show to see which gateways failed and why.
       - {alertname: TidegateRolloutAborted, eval_time: 14h, exp_alerts: []}

@@ -1,19 +1,19 @@
-# The broker of pulsar.sh as a container, for those who have Docker. Settings and reasons: broker.conf, keep the two equal.
-# Not run by the authors, who had no container engine: the file was parsed and its settings compared with broker.conf, no more.
-# After a kill -9 a start may take half a minute, for the image lacks what forget_old_bookie in pulsar.sh does.
+# Runs the same broker as pulsar.sh in a container. Keep the settings in sync with broker.conf, which explains them.
+# This file is untested: it was only parsed and compared with broker.conf, because the authors had no container engine.
+# Startup after a kill -9 may take half a minute, because the image lacks the forget_old_bookie workaround of pulsar.sh.
 #
 #   docker compose -f deploy/pulsar/docker-compose.yml up --wait
 #
-# A second cluster beside it:
+# To run a second cluster:
 #   PULSAR_CLUSTER=west PULSAR_PORT=16651 PULSAR_WEB_PORT=18081 docker compose -p west -f deploy/pulsar/docker-compose.yml up --wait
-# For two that replicate to each other use pulsar.sh: containers do not reach each other through 127.0.0.1.
+# For two clusters that replicate to each other, use pulsar.sh: containers cannot reach each other through 127.0.0.1.
 name: tidegate-pulsar
 services:
   pulsar:
     image: apachepulsar/pulsar:4.0.7
     # apply-config-from-env.py writes PULSAR_PREFIX_key=value as key=value, added where standalone.conf does not have the key.
     command: ["sh", "-c", "bin/apply-config-from-env.py conf/standalone.conf && exec bin/pulsar standalone --no-functions-worker --no-stream-storage"]
-    # The port inside is the port outside, for the broker tells clients the address they shall use.
+    # The container port must equal the host port, because the broker advertises its address to clients.
     ports:
       - "127.0.0.1:${PULSAR_PORT:-6650}:${PULSAR_PORT:-6650}"
       - "127.0.0.1:${PULSAR_WEB_PORT:-8080}:${PULSAR_WEB_PORT:-8080}"
@@ -25,7 +25,7 @@ services:
       PULSAR_PREFIX_listeningInterface: "lo"
       PULSAR_PREFIX_brokerServicePort: "${PULSAR_PORT:-6650}"
       PULSAR_PREFIX_webServicePort: "${PULSAR_WEB_PORT:-8080}"
-      # From here on the lines of broker.conf.
+      # The remaining settings are copied from broker.conf.
       PULSAR_PREFIX_bookkeeperUseV2WireProtocol: "false"
       PULSAR_PREFIX_ledgerStorageClass: "org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage"
       PULSAR_PREFIX_journalWriteData: "true"
@@ -68,7 +68,7 @@ services:
     volumes:
       - data:/pulsar/data
     healthcheck:
-      # A message through broker and bookie and back.
+      # The health check sends a message through the broker and the bookie, and reads it back.
       test: ["CMD-SHELL", "bin/pulsar-admin --admin-url http://127.0.0.1:${PULSAR_WEB_PORT:-8080} brokers healthcheck"]
       interval: 5s
       timeout: 20s

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- At most 5 files of 32 MB. What a crash prints goes to console.log beside them. -->
+<!-- At most 5 files of 32 MB. Crash output goes to console.log in the same directory. -->
 <Configuration status="WARN">
   <Appenders>
     <RollingFile name="file" fileName="${sys:tidegate.pulsar.logs}/pulsar.log" filePattern="${sys:tidegate.pulsar.logs}/pulsar.%i.log">
@@ -12,7 +12,7 @@
     <Root level="${sys:tidegate.pulsar.level:-info}">
       <AppenderRef ref="file"/>
     </Root>
-    <!-- One line for every REST call. -->
+    <!-- Suppresses the log line for each REST call. -->
     <Logger name="org.eclipse.jetty.server.RequestLog" level="warn"/>
   </Loggers>
 </Configuration>

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A real standalone Pulsar for development, tests and CI. `pulsar.sh --help` explains it.
+# Runs a standalone Pulsar for development, tests and CI. See `pulsar.sh --help`.
 set -euo pipefail
 
 readonly VERSION=4.0.7
@@ -11,53 +11,53 @@ readonly cache="${TIDEGATE_PULSAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidegat
 
 # A start takes 5 to 15 s; recovery after a kill under load on a slow disk takes longer.
 readonly READY_SECONDS_DEFAULT=120
-# A clean stop takes 1 to 3 s. After this it is kill -9, which the settings in broker.conf are made for.
+# A clean stop takes 1 to 3 s. After this timeout it is killed, which the settings in broker.conf make safe.
 readonly STOP_SECONDS=30
-# A fetch by another process: about 240 MB over a slow link.
+# How long to wait for another process to download about 240 MB over a slow link.
 readonly FETCH_LOCK_SECONDS=1800
 
 readonly EXIT_NOT_RUNNING=3 EXIT_USAGE=64 EXIT_MISSING=69 EXIT_INTERNAL=70 EXIT_TEMPORARY=75
 
 help() {
   cat <<HELP
-A real standalone Apache Pulsar $VERSION on this machine, without containers.
+Runs a standalone Apache Pulsar $VERSION on this machine, without containers.
 
 usage: pulsar.sh COMMAND [OPTIONS]
 
-  start     start it, wait until it can be used, print its addresses; does nothing when it runs
-  stop      ask it to stop, kill -9 after $STOP_SECONDS s; data stays
-  kill      kill -9 at once, for fault tests; data stays
+  start     start Pulsar, wait until it is usable and print its addresses; does nothing if it is running
+  stop      stop gracefully, or kill -9 after $STOP_SECONDS s; keeps the data
+  kill      kill -9 immediately, for fault tests; keeps the data
   restart   stop, then start with the options of the last start
-  status    running or not: exit 0 or $EXIT_NOT_RUNNING
-  logs      print the log's end (--lines N, --follow)
+  status    exit with 0 if Pulsar is running, otherwise with $EXIT_NOT_RUNNING
+  logs      print the end of the log (--lines N, --follow)
   env       print PULSAR_SERVICE_URL and others for: eval "\$(pulsar.sh env)"
-  fetch     only get Pulsar's files (240 MB, once per machine) into
+  fetch     only download Pulsar (240 MB, once per machine) into
             $cache
-            and keep its classes there as Java has them in memory: each later start takes half the work
+            and create a Java class archive there, which halves the work of later starts
 
-which instance
+instance options
   --name NAME         instance and cluster name (default: standalone)
-  --dir DIR           its data, logs, pid (default: .work/pulsar/NAME in the repository)
+  --dir DIR           directory for data, logs and PID (default: .work/pulsar/NAME in the repository)
 
-how it starts (remembered in DIR: a later start or restart needs only --name or --dir)
+start options (saved in DIR: a later start or restart needs only --name or --dir)
   --port N            binary protocol (default: 6650)
   --web-port N        admin REST (default: 8080)
-  --bookie-port N     bookie (default: 3181)
+  --bookie-port N     bookie port (default: 3181)
   --conf KEY=VALUE    a broker or bookie setting, on top of broker.conf; may be repeated
-  --heap SIZE         Java heap, and as much direct memory again (default: 512m)
+  --heap SIZE         size of the Java heap, and of direct memory (default: 512m)
   --tls-port N, --tls-web-port N, --tls-cert FILE, --tls-key FILE, --tls-ca FILE
-                      TLS as well, PEM files; clients' certificates: --conf tlsRequireTrustedClientCertOnConnect=true
-  --admin-token FILE  the token for start's own calls, when --conf turns authentication on
+                      also serve TLS (PEM files); to require client certificates: --conf tlsRequireTrustedClientCertOnConnect=true
+  --admin-token FILE  token for the readiness check, if --conf enables authentication
   --log-level LEVEL   info, debug, warn (default: info)
-  --quick             for tests: a start takes half the work, and messages more of it later (Java's first compiler alone)
+  --quick             for tests: halves the startup work, but handles messages more slowly (C1 compiler only)
 
 for this start only
   --fresh             delete the instance's data first
   --wait SECONDS      how long start waits (default: $READY_SECONDS_DEFAULT)
-  --via HOW           home, maven or container (default: the first that is possible)
+  --via HOW           home, maven or container (default: the first available)
   --no-install        never install Debian packages, even as root
 
-where Pulsar comes from, in this order
+sources of Pulsar, in order of preference
   home        PULSAR_HOME, an unpacked Pulsar, with Java 17 or later
   maven       the jars of pulsar-broker $VERSION through Maven, with Java 17 or later
   container   docker or podman with $IMAGE
@@ -68,7 +68,7 @@ examples
   pulsar.sh kill --name east && pulsar.sh start --name east
   pulsar.sh start --conf allowAutoTopicCreation=true --fresh
 
-exit codes: 0 done, $EXIT_NOT_RUNNING not running, $EXIT_USAGE wrong usage, $EXIT_MISSING Java, Maven or Pulsar missing,
+exit codes: 0 success, $EXIT_NOT_RUNNING not running, $EXIT_USAGE usage error, $EXIT_MISSING Java, Maven or Pulsar missing,
             $EXIT_TEMPORARY port in use or not ready in time, $EXIT_INTERNAL other
 HELP
 }
@@ -84,25 +84,25 @@ die() {
 # ---- options ------------------------------------------------------------------------------------------------------
 
 name='' dir='' fresh=no wait_seconds=$READY_SECONDS_DEFAULT via='' install=yes lines=60 follow=no
-# What an instance remembers. An empty value means: as remembered, else the default.
+# Options saved per instance. An empty value means the saved value, or else the default.
 declare -A opt=()
 readonly REMEMBERED="name port web-port bookie-port heap tls-port tls-web-port tls-cert tls-key tls-ca admin-token log-level quick"
 declare -A defaults=([port]=6650 [web-port]=8080 [bookie-port]=3181 [heap]=512m [log-level]=info)
 given_conf=() conf=()
 
-check_number() { [[ $2 =~ ^[0-9]+$ && ${#2} -le 5 ]] && (($2 >= 1 && $2 <= 65535)) || die $EXIT_USAGE "$1 wants a number from 1 to 65535, not '$2'"; }
+check_number() { [[ $2 =~ ^[0-9]+$ && ${#2} -le 5 ]] && (($2 >= 1 && $2 <= 65535)) || die $EXIT_USAGE "$1 requires a number from 1 to 65535, not '$2'"; }
 
 set_option() {
   local key=${1#--} value=$2
   case $1 in
     --name)
-      [[ $value =~ ^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$ ]] || die $EXIT_USAGE "--name wants letters, digits, - and _, not '$value'"
+      [[ $value =~ ^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$ ]] || die $EXIT_USAGE "--name requires letters, digits, - and _, not '$value'"
       name=$value
       ;;
     --dir) dir=$value ;;
     --conf)
-      [[ $value =~ ^[A-Za-z0-9_.-]+= ]] || die $EXIT_USAGE "--conf wants KEY=VALUE, not '$value'"
-      [[ $value != *$'\n'* ]] || die $EXIT_USAGE "--conf wants one line: ${value%%=*}"
+      [[ $value =~ ^[A-Za-z0-9_.-]+= ]] || die $EXIT_USAGE "--conf requires KEY=VALUE, not '$value'"
+      [[ $value != *$'\n'* ]] || die $EXIT_USAGE "--conf requires one line: ${value%%=*}"
       given_conf+=("$value")
       ;;
     --port | --web-port | --bookie-port | --tls-port | --tls-web-port)
@@ -110,7 +110,7 @@ set_option() {
       opt[$key]=$value
       ;;
     --heap)
-      [[ $value =~ ^[0-9]+[mMgG]$ ]] || die $EXIT_USAGE "--heap wants a size such as 512m or 2g, not '$value'"
+      [[ $value =~ ^[0-9]+[mMgG]$ ]] || die $EXIT_USAGE "--heap requires a size such as 512m or 2g, not '$value'"
       opt[$key]=$value
       ;;
     --tls-cert | --tls-key | --tls-ca | --admin-token)
@@ -118,13 +118,13 @@ set_option() {
       opt[$key]=$(cd "$(dirname "$value")" && pwd -P)/$(basename "$value")
       ;;
     --log-level)
-      [[ $value =~ ^(trace|debug|info|warn|error)$ ]] || die $EXIT_USAGE "--log-level wants debug, info, warn or error, not '$value'"
+      [[ $value =~ ^(trace|debug|info|warn|error)$ ]] || die $EXIT_USAGE "--log-level requires debug, info, warn or error, not '$value'"
       opt[$key]=$value
       ;;
     --wait) check_number "$1" "$value" && wait_seconds=$value ;;
     --lines) check_number "$1" "$value" && lines=$value ;;
     --via)
-      [[ $value =~ ^(home|maven|container)$ ]] || die $EXIT_USAGE "--via wants home, maven or container, not '$value'"
+      [[ $value =~ ^(home|maven|container)$ ]] || die $EXIT_USAGE "--via requires home, maven or container, not '$value'"
       via=$value
       ;;
     *) die $EXIT_USAGE "unknown option $1 (pulsar.sh --help)" ;;
@@ -141,7 +141,7 @@ parse() {
       -f | --follow) follow=yes && shift ;;
       --*=*) set_option "${1%%=*}" "${1#*=}" && shift ;;
       --name | --dir | --conf | --port | --web-port | --bookie-port | --heap | --tls-* | --admin-token | --log-level | --wait | --lines | --via)
-        (($# >= 2)) || die $EXIT_USAGE "$1 wants a value (pulsar.sh --help)"
+        (($# >= 2)) || die $EXIT_USAGE "$1 requires a value (pulsar.sh --help)"
         set_option "$1" "$2" && shift 2
         ;;
       -*) die $EXIT_USAGE "unknown option $1 (pulsar.sh --help)" ;;
@@ -153,13 +153,13 @@ parse() {
 locate() {
   [[ -n $dir ]] || dir="$root/.work/pulsar/${name:-standalone}"
   [[ $dir == /* ]] || dir="$PWD/$dir"
-  # One spelling, for the process is recognised by it.
+  # Normalize the path, because it is used to identify the process.
   dir=$(realpath -m -- "$dir" 2>/dev/null || printf '%s' "${dir%/}")
   # Java splits some of its arguments at these, and the generated file is read as properties.
-  [[ $dir =~ ^[A-Za-z0-9_./+@%=-]+$ ]] || die $EXIT_USAGE "--dir: '$dir' has characters that Pulsar cannot have in a path; give another --dir"
+  [[ $dir =~ ^[A-Za-z0-9_./+@%=-]+$ ]] || die $EXIT_USAGE "--dir: '$dir' contains characters that Pulsar does not support in a path; use a different --dir"
 }
 
-# Fills opt and conf: given, else remembered, else default.
+# Fills opt and conf from the command line, then the saved options, then the defaults.
 recall() {
   local line key value
   declare -A remembered=() conf_of=()
@@ -171,7 +171,7 @@ recall() {
     done <"$dir/options"
   fi
   if [[ -n $name && -n ${remembered[name]:-} && $name != "${remembered[name]}" && $fresh == no ]]; then
-    die $EXIT_USAGE "$dir belongs to '${remembered[name]}', not '$name'; give another --dir (or start --fresh)"
+    die $EXIT_USAGE "$dir belongs to '${remembered[name]}', not '$name'; use a different --dir (or start --fresh)"
   fi
   opt[name]=${name:-${remembered[name]:-standalone}}
   for key in $REMEMBERED; do
@@ -191,7 +191,7 @@ recall() {
   for key in ${order[@]+"${order[@]}"}; do conf+=("$key=${conf_of[$key]}"); done
 }
 
-# The same for an instance that runs: what it was started with counts, not what is given now.
+# Like recall, for a running instance: uses the options that it was started with and ignores new ones.
 recall_running() {
   local key line other=no
   declare -A given=()
@@ -203,7 +203,7 @@ recall_running() {
   recall
   for key in "${!given[@]}"; do [[ ${given[$key]} == "${opt[$key]}" ]] || other=yes; done
   for line in ${wanted[@]+"${wanted[@]}"}; do grep -qxF -- "$line" "$dir/generated.conf" || other=yes; done
-  [[ $other == no ]] || say "it runs already, with other options than these: they take effect with restart"
+  [[ $other == no ]] || say "already running with different options; use restart to apply the new ones"
 }
 
 remember() {
@@ -219,12 +219,12 @@ service_url() { printf 'pulsar://127.0.0.1:%s' "${opt[port]}"; }
 admin_url() { printf 'http://127.0.0.1:%s' "${opt[web-port]}"; }
 
 # ---- the process --------------------------------------------------------------------------------------------------
-# DIR/pid holds a process id, DIR/container a container's name with its engine: one of the two.
+# Exactly one of these exists: DIR/pid with the process ID, or DIR/container with the engine and the container name.
 
 engine_of() { cut -d' ' -f1 "$dir/container"; }
 container_of() { cut -d' ' -f2 "$dir/container"; }
 
-# Prints the process id of the running instance, or fails. A number taken by a stranger after a reboot is not ours.
+# Prints the PID of the running instance, or fails. Ignores a PID that another process has reused after a reboot.
 running_pid() {
   local pid state
   if [[ -f $dir/container ]]; then
@@ -239,8 +239,8 @@ running_pid() {
   printf '%s\n' "$pid"
 }
 
-# A killed process loses its arguments first, then its ports, and is a zombie with threads for a while in between. One
-# without threads has ended; in a container without an init nobody may ever reap it.
+# A killed process first loses its arguments, then its ports, and in between is a zombie that still has threads. A zombie
+# without threads has exited; in a container without an init process, it may never be reaped.
 alive() {
   local state
   state=$(ps -o stat= -p "$1" 2>/dev/null) && [[ $state != Z* || $state == *l* ]]
@@ -267,11 +267,11 @@ wait_gone() { # seconds
   rm -f "$dir/pid" "$dir/container"
 }
 
-# One start or stop of an instance at a time. `kill` does not wait for this lock: it may come in the middle of a start.
-# Descriptor 9 must not reach Java, or the lock would live as long as the broker.
+# Serializes starts and stops of an instance. `kill` skips this lock so that it can interrupt a start.
+# Java must not inherit descriptor 9, or the lock would be held for as long as the broker runs.
 lock_instance() {
   exec 9>"$dir/lock"
-  flock -w "$((wait_seconds + STOP_SECONDS))" 9 || die $EXIT_TEMPORARY "another pulsar.sh has been busy with $dir for too long"
+  flock -w "$((wait_seconds + STOP_SECONDS))" 9 || die $EXIT_TEMPORARY "another pulsar.sh has held the lock on $dir for too long"
 }
 
 # ---- Java, Maven, Pulsar's files ------------------------------------------------------------------------------------
@@ -295,12 +295,12 @@ can_install() { [[ $install == yes && $(id -u) == 0 ]] && command -v apt-get >/d
 updated=no
 apt_install() {
   say "installing Debian packages: $*"
-  if [[ $updated == no ]]; then apt-get -qq update >/dev/null </dev/null || say "apt-get update failed; trying with the lists there are"; fi
+  if [[ $updated == no ]]; then apt-get -qq update >/dev/null </dev/null || say "apt-get update failed; trying with the existing package lists"; fi
   updated=yes
   DEBIAN_FRONTEND=noninteractive apt-get -qq -y --no-install-recommends install "$@" >/dev/null </dev/null
 }
 
-# Sets java, or says what is missing.
+# Sets java, or records what is missing.
 java=''
 need_java() {
   java=$(find_java) && return
@@ -323,7 +323,7 @@ need_maven() {
 
 cached() { [[ -f $cache/complete ]]; }
 
-# Fills the cache. Complete or absent: the directory appears by one rename, under a lock that is this machine's.
+# Fills the cache atomically: the directory appears through a single rename, under a machine-wide lock.
 fetch_jars() {
   if cached; then return; fi
   mkdir -p "$(dirname "$cache")"
@@ -351,7 +351,7 @@ download_jars() {
   if [[ $show == yes ]]; then printf '\n' >&2; fi
   if ! wait "$maven_pid" || [[ ! -f $work/lib/pulsar-broker-$VERSION.jar ]]; then
     grep -E '^\[ERROR\]' "$work/maven.log" | head -n 8 >&2 || true
-    missing+=("Pulsar's files: Maven could not fetch them (all it said: $work/maven.log); a mirror or proxy belongs in ~/.m2/settings.xml")
+    missing+=("Pulsar's files: Maven could not fetch them (see $work/maven.log); configure a mirror or proxy in ~/.m2/settings.xml")
     return 1
   fi
   count=$(find "$work/lib" -name '*.jar' | wc -l)
@@ -368,10 +368,10 @@ java_home() {
   dirname "$(dirname "$bin")"
 }
 
-# Where Pulsar's classes are kept for this build of Java: another one would not take them.
+# Prints the path of the class archive, which is specific to this Java build.
 class_archive() { printf '%s/classes-%s.jsa' "$cache" "$(cksum <"$(java_home)/release" | cut -d' ' -f1)"; }
 
-# Java writes them down when a Pulsar ends that used them. Without them everything works, only slower.
+# Creates the class archive, which Java writes when Pulsar exits. It is optional and only speeds up startup.
 keep_classes() {
   local archive work port ports=()
   [[ $how == java && $libs == "$cache/lib" && -r $(java_home)/release ]] || return 0
@@ -382,14 +382,14 @@ keep_classes() {
     port=$((20000 + RANDOM % 10000))
     port_taken "$port" || ports+=("$port")
   done
-  say "keeping Pulsar's classes for quicker starts (once)"
+  say "creating a class archive for faster starts (once)"
   if TIDEGATE_PULSAR_KEEP="$work/classes" "$here/pulsar.sh" start --name archive --dir "$work/pulsar" --port "${ports[0]}" \
     --web-port "${ports[1]}" --bookie-port "${ports[2]}" >"$work/log" 2>&1 8>&- 9>&- &&
     "$here/pulsar.sh" stop --dir "$work/pulsar" >>"$work/log" 2>&1 && [[ -s $work/classes ]]; then
     mv -f "$work/classes" "$archive"
   else
     "$here/pulsar.sh" kill --dir "$work/pulsar" >>"$work/log" 2>&1 || true
-    say "that did not work, and starts take longer: $(tail -n 1 "$work/log")"
+    say "cannot create the class archive, so starts will be slower: $(tail -n 1 "$work/log")"
   fi
   rm -rf "$work"
 }
@@ -405,7 +405,7 @@ find_engine() {
   return 1
 }
 
-# Sets how (java or container), and libs or engine. Collects what is missing on the way, to say it all at once.
+# Sets how (java or container), and libs or engine. Collects missing prerequisites to report them together.
 how='' libs='' engine='' missing=()
 get_pulsar() {
   if [[ -z $via || $via == home ]]; then
@@ -415,7 +415,7 @@ get_pulsar() {
       libs=$PULSAR_HOME/lib
       if need_java; then how=java && return; fi
     elif [[ $via == home ]]; then
-      die $EXIT_USAGE "--via home wants PULSAR_HOME"
+      die $EXIT_USAGE "--via home requires PULSAR_HOME"
     fi
   fi
   if [[ $via != home && $via != container ]]; then
@@ -430,16 +430,16 @@ get_pulsar() {
       how=container libs=/pulsar/lib
       return
     fi
-    missing+=("a container engine: neither docker nor podman answers")
+    missing+=("a container engine: neither docker nor podman is available")
   fi
-  say "error: no way to have Pulsar $VERSION here. One of these is enough (Java and Maven go together):"
+  say "error: cannot get Pulsar $VERSION. Provide one of these (Java and Maven are needed together):"
   printf '  - %s\n' "${missing[@]}" >&2
   exit $EXIT_MISSING
 }
 
 # ---- start --------------------------------------------------------------------------------------------------------
 
-# broker.conf, then this instance's settings, then --conf. Each key once: the bookie would take the first of two, the broker the last.
+# Merges broker.conf, the instance's settings and --conf. Each key must occur once: the bookie uses the first, the broker the last.
 write_conf() {
   {
     cat "$here/broker.conf"
@@ -470,7 +470,7 @@ loopback() { if [[ $(uname) == Darwin ]]; then echo lo0; else echo lo; fi; }
 java_arguments() {
   local module cpus gc=G1
   cpus=$(getconf _NPROCESSORS_ONLN 2>/dev/null || echo 2)
-  # A test's broker lives for seconds: it starts with a tenth less processor time and a quarter less memory so.
+  # Test brokers are short-lived. The serial collector starts with a tenth less CPU time and a quarter less memory.
   [[ -z ${opt[quick]} ]] || gc=Serial
   args=(-Xms128m "-Xmx${opt[heap]}" "-XX:MaxDirectMemorySize=${opt[heap]}" "-XX:+Use${gc}GC" -XX:+ExitOnOutOfMemoryError
     # Threads and their buffers grow with the cores; a large machine must not need a larger --heap.
@@ -492,7 +492,7 @@ java_arguments() {
     --metadata-dir "$dir/data/metadata" --bookkeeper-dir "$dir/data/bookkeeper" --bookkeeper-port "${opt[bookie-port]}")
 }
 
-# The host's network, so that addresses mean the same inside and outside and two instances reach each other.
+# Uses the host network, so that addresses are the same inside and outside, and two instances can reach each other.
 in_container() { # the engine's options, then --, then the arguments of java
   local options=()
   while [[ $1 != -- ]]; do options+=("$1") && shift; done
@@ -500,10 +500,10 @@ in_container() { # the engine's options, then --, then the arguments of java
   "$engine" run "${options[@]}" --network host --user "$(id -u):$(id -g)" -v "$dir:$dir" -w "$dir" --entrypoint java "$IMAGE" "$@"
 }
 
-# What an unclean end leaves in the metadata store is the old bookie's registration. The new bookie deletes it while it
-# registers, and when it hears of that deletion too late it takes it for its own and deletes and registers for ever,
-# some hundred times a second (seen in 2 of 6 starts after kill -9, 5 to 37 s each). Any reader drops such a leftover,
-# so a listing of the bookies before the start does it, in 0.7 s.
+# An unclean shutdown leaves the old bookie's registration in the metadata store. The new bookie deletes it while registering.
+# If the deletion notification arrives late, the bookie mistakes it for its own registration and deletes and re-registers in a
+# loop, several hundred times per second (seen in 2 of 6 starts after kill -9, for 5 to 37 s each). Any reader removes the stale
+# registration, so listing the bookies before the start avoids this. It takes 0.7 s.
 forget_old_bookie() {
   local drivers=org.apache.pulsar.metadata.bookkeeper
   local shell=(-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xmx128m "-Dbookkeeper.metadata.bookie.drivers=$drivers.PulsarMetadataBookieDriver"
@@ -515,7 +515,7 @@ forget_old_bookie() {
     in_container --rm -- "${shell[@]}"
   else
     timeout 60 "$java" "${shell[@]}"
-  fi >"$dir/logs/console.log" 2>&1 </dev/null 8>&- 9>&- || say "could not read the old metadata before the start; going on"
+  fi >"$dir/logs/console.log" 2>&1 </dev/null 8>&- 9>&- || say "could not read the old metadata before the start; continuing"
 }
 
 args=() launched=yes
@@ -532,11 +532,11 @@ launch() {
     in_container -d --name "$container" -- "${args[@]}" >/dev/null 8>&- 9>&-
     return
   fi
-  # A session of its own, no terminal, no inherited lock: it outlives this script and the shell or CI step around it.
+  # Detach from the session, terminal and locks, so that Pulsar outlives this script and the calling shell or CI step.
   setsid nohup "$java" "${args[@]}" >"$dir/logs/console.log" 2>&1 </dev/null 8>&- 9>&- &
   local started=$! end=$((SECONDS + wait_seconds))
   printf '%s\n' "$started" >"$dir/pid"
-  # Before it is Java it has this script's arguments, and would be taken for a stranger: on a busy machine for some time.
+  # Until it execs Java, the process has this script's arguments and is not recognized. This can take a while on a busy machine.
   while ! running_pid >/dev/null && alive "$started" && ((SECONDS < end)); do sleep 0.02; done
 }
 
@@ -550,7 +550,7 @@ check_ports() { # seconds to wait for them
     while port_taken "$port" && ((SECONDS < end)); do sleep 0.1; done
     port_taken "$port" || continue
     who=$(ss -Hltnp "sport = :$port" 2>/dev/null | sed -n 's/.*users:(("\([^"]*\)",pid=\([0-9]*\).*/ by \1, process \2/p' | head -n 1)
-    die $EXIT_TEMPORARY "port $port is in use$who; stop it or give another --$key"
+    die $EXIT_TEMPORARY "port $port is in use$who; stop that process or use a different --$key"
   done
 }
 
@@ -560,18 +560,18 @@ rest() { # path: prints the HTTP status, 000 without an answer
   curl -s -o /dev/null -w '%{http_code}' --noproxy '*' --max-time 10 ${header[@]+"${header[@]}"} "$(admin_url)$1" || true
 }
 
-# Usable: the standalone's set-up is over (public/default exists) and a message went through broker and bookie and back
-# (that is what the broker's health check does). Prints what is still missing.
+# Prints why Pulsar is not usable yet, or nothing. It is usable once standalone setup is complete (public/default exists) and
+# the broker's health check passes, which sends a message through the broker and the bookie.
 not_ready_because() {
   local status
   status=$(rest /admin/v2/namespaces/public/default)
   case $status in
     200) ;;
-    401 | 403) [[ -n ${opt[admin-token]} ]] && echo "admin REST refuses --admin-token ($status)" || { port_taken "${opt[port]}" || echo "no binary port"; } && return ;;
-    *) echo "admin REST answers $status" && return ;;
+    401 | 403) [[ -n ${opt[admin-token]} ]] && echo "admin REST rejects --admin-token ($status)" || { port_taken "${opt[port]}" || echo "no binary port"; } && return ;;
+    *) echo "admin REST returned $status" && return ;;
   esac
   status=$(rest /admin/v2/brokers/health)
-  [[ $status == 200 ]] || echo "health check answers $status"
+  [[ $status == 200 ]] || echo "health check returned $status"
 }
 
 fail_start() { # reason
@@ -582,18 +582,18 @@ fail_start() { # reason
     tail -n 25 "$dir/logs/$file" | cut -c1-300 >&2
   done
   if [[ -f $dir/container ]]; then "$(engine_of)" logs --tail 25 "$(container_of)" >&2 2>&1 || true; fi
-  if [[ $launched == no ]]; then die $EXIT_TEMPORARY "process $(running_pid || true) was running already, but: $1 (pulsar.sh restart)"; fi
+  if [[ $launched == no ]]; then die $EXIT_TEMPORARY "process $(running_pid || true) was already running, but: $1 (pulsar.sh restart)"; fi
   signal KILL
   wait_gone 10 || true
   say "error: $1"
   if grep -qsE 'Address already in use|BindException' "$dir/logs/pulsar.log" "$dir/logs/console.log"; then
-    say "another program took one of the ports ${opt[port]}, ${opt[web-port]}, ${opt[bookie-port]} in the meantime: give others"
+    say "another program took one of the ports ${opt[port]}, ${opt[web-port]}, ${opt[bookie-port]} in the meantime; use different ports"
   elif grep -qsE 'OutOfMemoryError|OutOfDirectMemory' "$dir/logs/pulsar.log" "$dir/logs/console.log"; then
-    say "it ran out of memory: give --heap 1g"
+    say "Pulsar ran out of memory; use --heap 1g"
   elif grep -qs 'InvalidCookieException' "$dir/logs/pulsar.log"; then
-    say "the data in $dir is another instance's: give another --dir, or --fresh to delete it"
+    say "the data in $dir belongs to another instance; use a different --dir, or --fresh to delete it"
   else
-    say "what you can do: read the log above; a slow machine: --wait 300; data you do not need: --fresh"
+    say "check the log above; try --wait 300 on a slow machine, or --fresh if you do not need the data"
   fi
   exit $EXIT_TEMPORARY
 }
@@ -606,7 +606,7 @@ wait_ready() {
     ((SECONDS < end)) || fail_start "not ready after $wait_seconds s: $reason"
     sleep 0.5
   done
-  fail_start "Pulsar ended while starting"
+  fail_start "Pulsar exited during startup"
 }
 
 announce() { # what
@@ -623,14 +623,14 @@ start() {
   lock_instance
   if pid=$(running_pid); then
     recall_running
-    # It may be a start that was interrupted.
+    # An earlier start may have been interrupted before Pulsar was ready.
     launched=no
     wait_ready
-    announce "running already, process $pid"
+    announce "already running, process $pid"
     return
   fi
   recall
-  # Somebody else's kill -9 may not be through yet.
+  # The process may still be exiting after an external kill -9.
   local ending=0
   if [[ -f $dir/pid ]] && alive "$(<"$dir/pid")"; then ending=10; fi
   rm -f "$dir/pid" "$dir/container"
@@ -660,7 +660,7 @@ stop() {
     say "stopped"
     return
   fi
-  say "still there after $STOP_SECONDS s: kill -9"
+  say "still running after $STOP_SECONDS s; sending kill -9"
   kill_now
 }
 
@@ -712,7 +712,7 @@ main() {
     status) recall && status ;;
     logs) logs ;;
     env) recall && print_env ;;
-    fetch) get_pulsar && keep_classes && say "Pulsar $VERSION is here: ${engine:+$engine, }$libs" ;;
+    fetch) get_pulsar && keep_classes && say "Pulsar $VERSION is available: ${engine:+$engine, }$libs" ;;
     *) die $EXIT_USAGE "unknown command '$command' (pulsar.sh --help)" ;;
   esac
 }

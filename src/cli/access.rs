@@ -1,4 +1,4 @@
-//! `tidegate access`: what a gateway's credential may do in Pulsar.
+//! `tidegate access`: grants and revokes a gateway's permissions in Pulsar.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -15,25 +15,25 @@ const AFTER: &str = "\
   tidegate access grant press-7 --role plant-7 --dry-run
   tidegate access revoke press-7
 
-A gateway needs: to send to the lanes of cloud.toml and to the reports, to read its own inbox and commands, and models. Pulsar asks for this when
-authorizationEnabled is on; the role is the subject of the token in uplink.token_file, or the name in the client certificate.
+A gateway needs permission to produce to the lanes of cloud.toml and to the reports topic, and to consume its own inbox,
+its own commands, and models. Pulsar enforces this when authorizationEnabled is on. The role is the subject of the token
+in uplink.token_file, or the name in the client certificate.
 
-Exit codes: 0; 64 the configuration, token or cluster has to be changed first; 75 the cluster cannot be reached.";
+Exit codes: 0 success; 64 the configuration, token or cluster must be fixed first; 75 the cluster is unreachable.";
 
-/// What to do.
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum AccessCommand {
-    /// Let a gateway's role do what a gateway has to, and nothing else
+    /// Grant a gateway's role the permissions that it needs, and no others
     #[command(after_long_help = AFTER)]
     Grant {
         #[command(flatten)]
         who: Who,
-        /// Say what is missing, and change nothing
+        /// List the missing permissions without changing anything
         #[arg(long)]
         dry_run: bool,
     },
-    /// Take it away, at once: for a gateway that was stolen or is no longer used
+    /// Revoke a gateway's permissions immediately, for example after theft or decommissioning
     #[command(after_long_help = AFTER)]
     Revoke {
         #[command(flatten)]
@@ -41,21 +41,19 @@ pub enum AccessCommand {
     },
 }
 
-/// Whose.
 #[derive(Args, Clone, Debug)]
 pub struct Who {
-    /// The gateway (node.id)
+    /// Name of the gateway (node.id)
     #[arg(value_parser = node_id)]
     node: String,
-    /// The role of its credential, where it is not the gateway's name
+    /// Pulsar role of the gateway's credential [default: the gateway's name]
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     role: Option<String>,
-    /// The cloud's configuration: [pulsar], [[lane]] and [[cluster]] are read
+    /// Cloud configuration file; only [pulsar], [[lane]] and [[cluster]] are used
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
 }
 
-/// Runs it.
 pub fn run(command: &AccessCommand) -> Result<(), CliError> {
     let (AccessCommand::Grant { who, .. } | AccessCommand::Revoke { who }) = command;
     let file = who.config.as_deref();
@@ -71,14 +69,14 @@ pub fn run(command: &AccessCommand) -> Result<(), CliError> {
     Ok(())
 }
 
-/// How it is told what has changed, what has not, and that there was nothing.
+/// Output phrases for three cases: permissions that changed, permissions that did not, and no permissions at all.
 type Words = [&'static str; 3];
-const WOULD: Words = ["may not yet", "may already", ""];
-const GRANTED: Words = ["may now", "could already", ""];
+const WOULD: Words = ["does not yet have permission to", "already has permission to", ""];
+const GRANTED: Words = ["now has permission to", "already had permission to", ""];
 const REVOKED: Words = [
-    "may no longer",
-    "still may, by a permission of the whole namespace (take that away with Pulsar's tools)",
-    "had no permission",
+    "no longer has permission to",
+    "still has namespace-wide permission (revoke it with pulsar-admin) to",
+    "had no permissions",
 ];
 
 fn told(all: &[Access], role: &str, [changed, left, nothing]: Words) -> String {

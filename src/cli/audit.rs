@@ -1,4 +1,4 @@
-//! `tidegate audit`: whether everything that gateways have accepted arrived, or was reported lost.
+//! `tidegate audit`: checks that every event that gateways acknowledged was delivered or reported lost.
 
 use clap::Args;
 use serde_json::Value;
@@ -11,55 +11,55 @@ pub const AFTER: &str = "\
   tidegate audit press-7 --lane telemetry
   tidegate audit --sink postgres && echo complete
 
-For each stream: acknowledged = delivered + lost + missing. LOST is what a gateway has given up and reported, with its reasons:
-full (lane.on_full = \"drop-oldest\"), thinned (\"thin\"), damaged (its disk), dead-letter (Pulsar refused them). MISSING is what did not
-come although nobody gave it up; events that are still on their way between two others count until they come.
+For each stream, acknowledged = delivered + lost + missing. LOST counts the events that a gateway discarded and
+reported, by reason: full (lane.on_full = \"drop-oldest\"), thinned (\"thin\"), damaged (disk corruption), dead-letter
+(rejected by Pulsar). MISSING counts the events that neither arrived nor were reported lost. An event that is still in
+flight counts as missing if later events have already arrived.
 
-Exit codes: 0 nothing is missing; 1 something is; 64 there is no such lane or sink; 75 the cloud cannot be reached.";
+Exit codes: 0 nothing is missing; 1 events are missing; 64 unknown lane or sink; 75 the cloud is unreachable.";
 
-/// Most gaps of a stream that are listed.
+/// Maximum number of missing ranges listed per stream.
 const GAPS_MAX: usize = 4;
 
-/// Of what.
 #[derive(Args, Clone, Debug)]
 pub struct AuditArgs {
-    /// Only this gateway
+    /// Audit only this gateway
     node: Option<String>,
-    /// Only this lane
+    /// Audit only this lane
     #[arg(long)]
     lane: Option<String>,
-    /// As this sink has it; without it, the first one of the cloud's configuration
+    /// Sink to audit [default: the first one in the cloud's configuration]
     #[arg(long)]
     sink: Option<String>,
-    /// Print the cloud's answer (JSON)
+    /// Print the cloud's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// Prints the account; an error when something is missing.
+/// Prints the audit. Fails if any events are missing.
 pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     let wanted = [("node", &args.node), ("lane", &args.lane), ("sink", &args.sink)];
     let query: String =
         wanted.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
-    // With a limit, those that miss most come first.
+    // With a limit, the cloud returns the streams with the most missing events first.
     let audit = args.at.client()?.get(&format!("/v1/audit?limit=1000{query}"))?;
     print(&if args.json { format!("{audit}\n") } else { shown(&audit) });
     match audit["totals"]["missing"].as_u64() {
         Some(0) => Ok(()),
         Some(missing) => {
-            let message = format!("{missing} events did not come, and no gateway has reported them lost");
+            let message = format!("{missing} events did not arrive, and no gateway has reported them lost");
             Err(CliError { code: EXIT_FAILED, message })
         }
-        None => Err(CliError::internal("what answers is no Tidegate cloud, or one of another version")),
+        None => Err(CliError::internal("unexpected response: the server is not a Tidegate cloud, or runs another version")),
     }
 }
 
 fn shown(audit: &Value) -> String {
     let streams = audit["streams"].as_array().map(Vec::as_slice).unwrap_or_default();
     if streams.is_empty() {
-        return "nothing has come yet\n".to_owned();
+        return "no events have arrived yet\n".to_owned();
     }
     let row = |stream: &Value| {
         let word = |key: &str| stream[key].as_str().unwrap_or("-").to_owned();
@@ -75,10 +75,10 @@ fn shown(audit: &Value) -> String {
         let (node, lane, incarnation) = (word("node"), word("lane"), word("incarnation"));
         vec![node, lane, incarnation, number("acknowledged"), number("delivered"), lost, number("missing"), ranges]
     };
-    let head = ["NODE", "LANE", "OUTBOX", "ACKNOWLEDGED", "DELIVERED", "LOST", "MISSING", "WHICH"];
+    let head = ["NODE", "LANE", "OUTBOX", "ACKNOWLEDGED", "DELIVERED", "LOST", "MISSING", "MISSING RANGES"];
     let mut out = table(&head, &streams.iter().map(row).collect::<Vec<_>>());
     if let Some(more) = audit["streams_left_out"].as_u64().filter(|more| *more > 0) {
-        out += &format!("{more} further streams, which miss no more than these\n");
+        out += &format!("{more} more streams are not shown; none of them has more missing events than those above\n");
     }
     out
 }
@@ -101,6 +101,6 @@ mod tests {
             line,
             ["press-7", "telemetry", "00ff", "20", "12", "5", "full,", "2", "thinned", "6", "1,3-4,6,8,…"]
         );
-        assert_eq!(shown(&json!({ "streams": [] })), "nothing has come yet\n");
+        assert_eq!(shown(&json!({ "streams": [] })), "no events have arrived yet\n");
     }
 }

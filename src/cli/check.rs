@@ -1,4 +1,4 @@
-//! `tidegate check FILE`: says what is wrong with a configuration, or what it means.
+//! `tidegate check FILE`: validates a configuration and prints its errors or its effective settings.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -16,28 +16,29 @@ use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, Mode, OwnFile,
 use tidegate_edge::ingest::identity::{Keys, devices_file};
 use tidegate_edge::ingest::mqtt::memory_bytes_max;
 
-/// Checks `file` with this process's environment and the service's, as a start with it would; without a file the
-/// defaults. `given`: `--edge` or `--cloud`, where the file does not tell.
+/// Validates `file`, or the defaults without one, with the environment variables of this process and of the service.
+///
+/// `given` is the mode from `--edge` or `--cloud`, for files whose sections do not identify it.
 pub fn run(file: Option<&Path>, given: Option<Mode>) -> ExitCode {
     let report = check(file, given, &Env::of_process());
-    // Whoever closed the pipe does not want to read on; the exit code still tells.
+    // Ignore a closed pipe; the exit code still reports the result.
     let _ = std::io::stdout().write_all(report.out.as_bytes());
     let _ = std::io::stderr().write_all(report.err.as_bytes());
     ExitCode::from(report.code())
 }
 
-/// What is printed.
+/// Result of a check, with the text for stdout and stderr.
 #[derive(Debug)]
 struct Report {
     ok: bool,
-    /// Nothing is wrong but files that it names: a start does without them, or they may come later.
+    /// `true` if only referenced files have errors. The service can start without them, or they may appear later.
     only_files: bool,
     out: String,
     err: String,
 }
 
 impl Report {
-    /// OpenRC's service is started unless it is [`EXIT_USAGE`].
+    /// Returns the exit code. The OpenRC script starts the service unless the code is [`EXIT_USAGE`].
     fn code(&self) -> u8 {
         match self {
             Self { ok: true, .. } => 0,
@@ -60,7 +61,7 @@ fn check(file: Option<&Path>, given: Option<Mode>, env: &Env) -> Report {
     Report { err: unread + &report.err, ..report }
 }
 
-/// `name`: what is checked, in words.
+/// Loads and validates the configuration. `name` identifies it in the output.
 fn judge(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> Report {
     let loaded = match (file, given) {
         (Some(path), _) => mode::load(path, given, env),
@@ -88,7 +89,7 @@ fn judge(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> Rep
             ok: false,
             only_files: false,
             out: String::new(),
-            err: format!("{name}: its sections do not tell whether it is for edge or cloud; add --edge or --cloud\n"),
+            err: format!("{name}: cannot tell from the sections whether this is an edge or a cloud configuration; add --edge or --cloud\n"),
         },
         Err(errors) => refuse(name, &errors),
     }
@@ -106,7 +107,7 @@ fn accept(name: &str, summary: &str, effective: &[String], warnings: &[Warning])
     Report { ok: true, only_files: false, out, err }
 }
 
-/// What a start would say of the files that the configuration names: devices, keys, certificates.
+/// Adds the errors and warnings that startup would report for the referenced devices file, keys and certificates.
 fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     let Files { mut wrong, doubtful } = files_of(config);
     let mut err = report.err;
@@ -126,24 +127,25 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     Report { ok: false, only_files: true, out: String::new(), err }
 }
 
-/// What is to be said of the files of `[identity]`.
+/// Errors and warnings about the files that `[identity]` refers to.
 pub struct Files {
-    /// Whom it names is not let in, and a running gateway keeps to the one before.
+    /// Invalid files. Clients that depend on them are denied, and a running gateway keeps the previous version.
     pub wrong: Vec<String>,
-    /// It works, and hardly as it was meant.
+    /// Files that are valid but probably not what the operator intended.
     pub doubtful: Vec<String>,
 }
 
-/// Reads the files that `[identity]` names.
+/// Loads and validates the files that `[identity]` refers to.
 pub fn files_of(config: &EdgeConfig) -> Files {
     let identity = &config.identity;
     let mut files = Files { wrong: Vec::new(), doubtful: Vec::new() };
     match identity.devices_file.as_deref().map(devices_file::load) {
         Some(Err(e)) => files.wrong.push(e.to_string()),
-        Some(Ok(devices)) if devices.is_empty() && identity.jwt_key_file.is_none() => {
-            files.doubtful.push("identity.devices_file names no device yet: tidegate devices add NAME".to_owned());
+        Some(Ok((devices, _))) if devices.is_empty() && identity.jwt_key_file.is_none() => {
+            files.doubtful.push("identity.devices_file lists no devices yet; run `tidegate devices add NAME`".to_owned());
         }
-        _ => {}
+        Some(Ok((_, warnings))) => files.doubtful.extend(warnings),
+        None => {}
     }
     if let Some(path) = &identity.jwt_key_file {
         files.wrong.extend(Keys::load(path, identity).err().map(|e| e.to_string()));
@@ -166,14 +168,14 @@ fn edge_summary(config: &EdgeConfig) -> String {
     format!("(edge): {}, {uplink}", lanes(config.lanes.len()))
 }
 
-/// What it may take of the disk.
+/// Describes the maximum disk usage that the configuration allows.
 fn on_disk(config: &EdgeConfig) -> String {
     let (events, mqtt) = (format_size(config.outbox.max_bytes), format_size(config.mqtt.disk_bytes_max()));
-    let dead = format_size(config.outbox.dead_letters);
+    let dead = format_size(config.outbox.max_dead_letter_bytes);
     format!("on disk at most: events {events}, dead letters {dead}, MQTT sessions {mqtt}")
 }
 
-/// What clients can make it take of the memory: the sum of the limits, which nobody reaches without wanting to.
+/// Describes the worst-case memory usage of MQTT clients: the sum of all limits, which only hostile clients reach.
 fn in_memory(config: &EdgeConfig) -> String {
     let mib = memory_bytes_max(&config.mqtt).div_ceil(1 << 20);
     format!("in memory at most: MQTT clients {}", format_size(mib << 20))
@@ -182,8 +184,8 @@ fn in_memory(config: &EdgeConfig) -> String {
 fn cloud_summary(config: &CloudConfig) -> String {
     let place = |sink: &Sink| match sink {
         Sink::Files(files) => format!("files in {}", files.dir.display()),
-        Sink::Postgres(table) => format!("table {} of a database", table.table),
-        Sink::ClickHouse(table) => format!("table {} of ClickHouse", table.table),
+        Sink::Postgres(table) => format!("PostgreSQL table {}", table.table),
+        Sink::ClickHouse(table) => format!("ClickHouse table {}", table.table),
     };
     let sinks: Vec<String> = config.sinks.iter().map(place).collect();
     format!("(cloud): {} from {} to {}", lanes(config.lanes.len()), config.pulsar.service, sinks.join(" and "))
@@ -273,13 +275,13 @@ mod tests {
         std::fs::write(place("cert.pem"), made.cert.pem()).unwrap();
         std::fs::write(place("key.pem"), other.serialize_pem()).unwrap();
         let (ok, _, err) = on(&text, None, &env);
-        assert!(!ok && err.contains("is not the key of") && err.ends_with("a.toml: 1 error\n"), "{err}");
+        assert!(!ok && err.contains("does not match the certificate") && err.ends_with("a.toml: 1 error\n"), "{err}");
         std::fs::write(place("key.pem"), made.signing_key.serialize_pem()).unwrap();
         let (ok, out, err) = on(&text, None, &env);
         assert!(ok && out.starts_with("a.toml: ok (edge)") && err.is_empty(), "{err}");
     }
 
-    /// After a power cut a devices file may be ruined, and an authority's file on a disk that is not mounted yet.
+    /// After a power loss, a devices file may be corrupt and a CA certificate may be on a disk that is not mounted yet.
     #[test]
     fn a_file_that_is_named_and_bad_does_not_make_the_configuration_wrong() {
         let dir = tempfile::tempdir().unwrap();
@@ -319,7 +321,7 @@ mod tests {
         assert!(report.ok && report.err.contains("edge.env cannot be read: "), "{report:?}");
     }
 
-    /// `tidegate check <(make-config)`: a pipe gives its text once.
+    /// Covers `tidegate check <(make-config)`: a pipe can be read only once.
     #[test]
     fn a_pipe_can_be_checked() {
         let dir = tempfile::tempdir().unwrap();

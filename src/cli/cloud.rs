@@ -1,4 +1,4 @@
-//! What commands share that speak with the cloud's HTTP interface.
+//! Client for the cloud's HTTP API, and output helpers for the commands that use it.
 
 use std::fmt::Write as _;
 use std::io::Read;
@@ -19,110 +19,125 @@ use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::Mode;
 
-/// Exit code: what was ordered has failed, or was taken back.
+/// Exit code for an operation that failed or was reverted.
 pub const EXIT_FAILED: u8 = 1;
 
-/// Time for an answer: an order is read back from the log before it is answered.
+/// Response timeout. It is long because the cloud reads each change back from its log before it responds.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
 
-/// Longest answer that is read: 1,000 gateways with everything that is known of them.
+/// Maximum size of a response, enough for the full state of 1,000 gateways.
 const ANSWER_BYTES_MAX: u64 = 32 << 20;
 
-/// Longest file with a token.
 const TOKEN_BYTES_MAX: usize = 4096;
 
-/// Longest file with a certificate and its key.
+/// Maximum size of a PEM file that holds a client certificate and its key.
 const PEM_BYTES_MAX: usize = 64 << 10;
 
-/// Time for an answer after a model was sent: the cloud cuts, compresses and writes a gibibyte meanwhile.
+/// Response timeout after a model upload. The cloud may have to chunk, compress and write 1 GiB first.
 const PUBLISHED_MAX: Duration = Duration::from_secs(1800);
 
-/// How often an order is given again when the cloud does not answer; it counts once.
+/// Maximum number of attempts for an idempotent request when the cloud does not respond.
 const TRIES: u32 = 5;
 
-/// The wait between two of them.
 const TRY_AGAIN: Duration = Duration::from_secs(2);
 
-/// Where the cloud is, and who asks.
+/// Options that select the cloud's address and the operator's credentials.
 #[derive(Args, Clone, Debug)]
 pub struct CloudArgs {
-    /// The cloud's address [default: from its configuration]
+    /// URL of the cloud's API [default: from the configuration]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
-    /// Configuration file from which to take the address and the local token [default: the installed one]
+    /// Cloud configuration file that provides the address and the local token [default: the installed one]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
     #[command(flatten)]
     shown: Shown,
 }
 
-/// Who asks, and whom the cloud must be.
+/// The operator's credentials, and the CA certificates that verify the cloud.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Shown {
-    /// File with your token, whose hash is in the cloud's control.operators_file; or set TIDEGATE_CLOUD_TOKEN
+    /// File with your operator token (see control.operators_file); alternatively, set TIDEGATE_CLOUD_TOKEN
     #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_TOKEN_FILE")]
     token_file: Option<PathBuf>,
-    /// PEM file with your certificate and its key, instead of a token
+    /// PEM file with your client certificate and its key, instead of a token
     #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CERTIFICATE_FILE")]
     certificate_file: Option<PathBuf>,
-    /// PEM file with the authorities to trust, instead of the public ones
+    /// PEM file with the CA certificates to trust instead of the public ones
     #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CA_FILE")]
     ca_file: Option<PathBuf>,
 }
 
-/// Reads the URL of an HTTP interface.
+/// Parses a URL option, which must use the `http` or `https` scheme.
 pub fn http_url(text: &str) -> Result<String, String> {
     match text.starts_with("http://") || text.starts_with("https://") {
         true => Ok(text.to_owned()),
-        false => Err("it must begin with http:// or https://".to_owned()),
+        false => Err("the URL must start with http:// or https://".to_owned()),
     }
 }
 
-/// An error's words. A port with TLS answers plain HTTP with an alert, which no reader of HTTP has a name for.
+/// Formats a request error, and suggests `https://` after a protocol error.
+///
+/// A TLS port answers plain HTTP with a TLS alert, which the HTTP parser reports only as a protocol error.
 pub fn words(error: &ureq::Error, url: &str) -> String {
     match error {
         ureq::Error::Protocol(_) if url.starts_with("http://") => {
-            format!("{error}; if it has [tls], write https://")
+            format!("{error} (if the server uses TLS, use an https:// URL)")
         }
         _ => error.to_string(),
     }
 }
 
-/// A client of the cloud.
+/// Blocking client for the cloud's HTTP API.
 #[derive(Clone)]
 pub struct Cloud {
     agent: Agent,
     url: String,
-    /// Or why there is none.
+    /// The bearer token, or the reason why the local token is unavailable.
     token: Result<Option<String>, String>,
     author: Option<String>,
 }
 
+/// The cloud's URL and the credentials to use for it, resolved from the options and the configuration.
+pub struct CloudEndpoint {
+    pub url: String,
+    /// The bearer token, or the reason why the local token is unavailable.
+    pub token: Result<Option<String>, String>,
+    pub tls: TlsConfig,
+}
+
 impl CloudArgs {
-    /// For a command that has options of its own.
+    /// Builds the options for a command that defines its own flags. Other credentials come from the environment.
     pub fn at(cloud: Option<String>, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Self {
         let file = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+        let token_file = token_file.or_else(|| file("TIDEGATE_CLOUD_TOKEN_FILE"));
         let (certificate_file, ca_file) = (file("TIDEGATE_CLOUD_CERTIFICATE_FILE"), file("TIDEGATE_CLOUD_CA_FILE"));
         Self { cloud, config, shown: Shown { token_file, certificate_file, ca_file } }
     }
 
-    /// Reads token and certificates; connects to nothing yet.
-    pub fn client(&self) -> Result<Cloud, CliError> {
+    /// Finds the cloud's URL, and loads the token and certificates. Options take precedence over the configuration.
+    pub fn resolve(&self) -> Result<CloudEndpoint, CliError> {
         let config = self.config.as_deref();
         let url = local::url(self.cloud.as_deref(), config, Mode::Cloud)?;
         let token = match self.shown.token()? {
             None if self.shown.certificate_file.is_none() => local::token(&url, config, Mode::Cloud),
             given => Ok(given),
         };
+        Ok(CloudEndpoint { url, token, tls: self.shown.tls()? })
+    }
+
+    /// Creates a client for the resolved endpoint. Does not connect yet.
+    pub fn client(&self) -> Result<Cloud, CliError> {
+        let CloudEndpoint { url, token, tls } = self.resolve()?;
         let agent = Agent::config_builder().http_status_as_error(false).timeout_global(Some(ANSWER_MAX));
-        let agent = agent.tls_config(self.shown.tls()?).build();
+        let agent = agent.tls_config(tls).build();
         let author = std::env::var("USER").ok().filter(|user| user.bytes().all(|b| b.is_ascii_graphic()));
         Ok(Cloud { agent: agent.into(), url, token, author })
     }
 }
 
 impl Shown {
-    /// The token, if there is one.
+    /// Returns the token from `--token-file` or `TIDEGATE_CLOUD_TOKEN`, if either is set.
     pub fn token(&self) -> Result<Option<String>, CliError> {
         Ok(match &self.token_file {
             Some(path) => {
@@ -130,7 +145,7 @@ impl Shown {
                 let text = std::str::from_utf8(&bytes).unwrap_or_default().trim().to_owned();
                 if text.is_empty() || !text.bytes().all(|b| b.is_ascii_graphic()) {
                     let path = path.display();
-                    return Err(CliError::usage(format!("{path}: holds no token: one word of visible ASCII")));
+                    return Err(CliError::usage(format!("{path} does not contain a token; a token is one word of printable ASCII characters")));
                 }
                 Some(text)
             }
@@ -138,7 +153,7 @@ impl Shown {
         })
     }
 
-    /// For addresses that begin with `https://`.
+    /// Builds the TLS settings for `https://` URLs.
     pub fn tls(&self) -> Result<TlsConfig, CliError> {
         let mut config = TlsConfig::builder().root_certs(RootCerts::WebPki);
         if let Some(path) = &self.ca_file {
@@ -157,7 +172,7 @@ impl Shown {
                 }
             }
             let key = key.filter(|_| !chain.is_empty());
-            let key = key.ok_or_else(|| wrong("must hold both a certificate and its private key, as PEM blocks"))?;
+            let key = key.ok_or_else(|| wrong("the file must contain both a certificate and its private key in PEM format"))?;
             config = config.client_cert(Some(ClientCert::new_with_certs(&chain, key)));
         }
         Ok(config.build())
@@ -165,17 +180,15 @@ impl Shown {
 }
 
 impl Cloud {
-    /// The JSON at `path`.
     pub fn get(&self, path: &str) -> Result<Value, CliError> {
         self.call("GET", path, "")
     }
 
-    /// Takes something away.
     pub fn delete(&self, path: &str) -> Result<Value, CliError> {
         self.call("DELETE", path, "")
     }
 
-    /// The JSON at `path`, if there is such a thing.
+    /// Like [`get`](Self::get), but returns `None` if the cloud responds with 404.
     pub fn find(&self, path: &str) -> Result<Option<Value>, CliError> {
         match self.answered(self.request("GET", path).body(()), |request| self.agent.run(request))? {
             (404, answer) if answer["detail"].is_string() => Ok(None),
@@ -183,20 +196,22 @@ impl Cloud {
         }
     }
 
-    /// Gives an order, again when it is not answered: it must be one that counts once.
+    /// Sends a POST request and retries after temporary failures. The request must be idempotent.
     pub fn post(&self, path: &str, body: &str) -> Result<Value, CliError> {
         self.again(|| self.call("POST", path, body))
     }
 
-    /// Gives an order that counts every time.
+    /// Sends a POST request without retries, for requests that are not idempotent.
     pub fn post_once(&self, path: &str, body: &str) -> Result<Value, CliError> {
         self.call("POST", path, body)
     }
 
-    /// Gives an order whose answer is as long as it is, and lasts as long as it does. With it comes where to ask about it.
+    /// Sends a POST request and streams the response without a size or time limit.
+    ///
+    /// Returns the `Location` header, where the operation's status can be queried, and the body.
     pub fn download(&self, path: &str, body: &str) -> Result<(String, impl Read + use<>), CliError> {
         let request = self.request("POST", path).header("content-type", "application/json").body(body.to_owned());
-        let request = request.map_err(|e| CliError::usage(format!("--cloud {}: {e}", self.url)))?;
+        let request = request.map_err(|e| CliError::usage(format!("invalid --cloud URL {}: {e}", self.url)))?;
         let limits = self.agent.configure_request(request).timeout_global(None);
         let request = limits.timeout_recv_response(Some(ANSWER_MAX)).build();
         let mut answer = self.agent.run(request).map_err(|e| self.unreachable(&e))?;
@@ -211,7 +226,8 @@ impl Cloud {
         Err(self.refused(status, &problem))
     }
 
-    /// Sends what `open` gives, and how many bytes that is, again when it is not answered: it must count once.
+    /// Uploads the body that `open` returns along with its length. Retries after temporary failures, so the request
+    /// must be idempotent.
     pub fn upload<R: Read + 'static>(
         &self,
         path: &str,
@@ -235,7 +251,7 @@ impl Cloud {
         loop {
             match order() {
                 Err(e) if e.code == EXIT_TEMPORARY && tries < TRIES => {
-                    eprintln!("tidegate: {}; trying again", e.message);
+                    eprintln!("tidegate: {}; retrying", e.message);
                     std::thread::sleep(TRY_AGAIN);
                     tries += 1;
                 }
@@ -244,7 +260,7 @@ impl Cloud {
         }
     }
 
-    /// Every item of a list that comes in pages.
+    /// Fetches all items of a paginated list.
     pub fn all(&self, path: &str, query: &str) -> Result<Vec<Value>, CliError> {
         let (mut items, mut after) = (Vec::new(), String::new());
         loop {
@@ -282,14 +298,14 @@ impl Cloud {
         request
     }
 
-    /// Status and JSON of the answer.
+    /// Runs a request and returns the response's status code and JSON body.
     fn answered<B>(
         &self,
         request: Result<Request<B>, ureq::http::Error>,
         run: impl FnOnce(Request<B>) -> Result<Response<ureq::Body>, ureq::Error>,
     ) -> Result<(u16, Value), CliError> {
         let unreachable = |e: ureq::Error| self.unreachable(&e);
-        let request = request.map_err(|e| CliError::usage(format!("--cloud {}: {e}", self.url)))?;
+        let request = request.map_err(|e| CliError::usage(format!("invalid --cloud URL {}: {e}", self.url)))?;
         let mut answer = run(request).map_err(unreachable)?;
         let status = answer.status().as_u16();
         let bytes = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec().map_err(unreachable)?;
@@ -299,7 +315,8 @@ impl Cloud {
     fn unreachable(&self, error: &ureq::Error) -> CliError {
         let (cloud, error) = (&self.url, words(error, &self.url));
         CliError::temporary(format!(
-            "cannot reach the cloud at {cloud}: {error}; is `tidegate cloud` running, and is --cloud right?"
+            "cannot reach the cloud at {cloud}: {error}; check that `tidegate cloud` is running and that --cloud or \
+             --config is correct"
         ))
     }
 
@@ -308,36 +325,37 @@ impl Cloud {
     }
 
     fn refused(&self, status: u16, json: &Value) -> CliError {
-        let detail = json["detail"].as_str().unwrap_or("no tidegate cloud answers there");
+        let detail = json["detail"].as_str().unwrap_or("the server is not a Tidegate cloud");
         let message = match (status, &self.token) {
-            (401, Err(why)) => format!("the cloud asks for a token (401): {why}"),
-            (401, Ok(_)) => format!("the cloud says (401): {detail}; name your token with --token-file"),
-            _ => format!("the cloud says ({status}): {detail}"),
+            (401, Err(why)) => format!("the cloud requires a token (401): {why}"),
+            (401, Ok(_)) => format!("the cloud responded with 401: {detail}; pass your token with --token-file"),
+            _ => format!("the cloud responded with {status}: {detail}"),
         };
         match status {
-            // 202: it is stored, and not known to count; the same again finds out.
+            // 202 means that the change is stored but not yet known to have taken effect. Repeating the request finds
+            // out.
             202 | 408 | 429 | 500.. => CliError::temporary(message),
             _ => CliError::usage(message),
         }
     }
 }
 
-/// One segment of a path, or a value of a query.
+/// Percent-encodes a path segment or query value.
 pub fn encode(text: &str) -> String {
     const KEEP: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
     utf8_percent_encode(text, KEEP).to_string()
 }
 
-/// "version 12", "version 12 (0123abcd)" or what stands for none.
+/// Returns a short label for a document: "version 12", the start of its SHA-256, or "local" for no document.
 pub fn named(document: &Value) -> String {
     match (document["version"].as_u64(), document["sha256"].as_str()) {
         (Some(version), _) => format!("version {version}"),
         (None, Some(sha256)) => sha256.chars().take(12).collect(),
-        (None, None) => "own file".to_owned(),
+        (None, None) => "local".to_owned(),
     }
 }
 
-/// How long ago a time was, for people.
+/// Formats a timestamp as a human-readable age, such as "5 min ago".
 pub fn ago(time: &Value) -> String {
     let then = time.as_str().and_then(|text| Timestamp::parse(text).ok());
     let Some(then) = then else { return "never".to_owned() };
@@ -350,12 +368,13 @@ pub fn ago(time: &Value) -> String {
     }
 }
 
-/// Takes the sting out of control characters: what gateways and devices have written must not steer the terminal, or look like lines of ours.
+/// Replaces control characters, so that text from gateways and devices cannot control the terminal or forge output
+/// lines.
 pub fn tame(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
-/// Columns, as wide as what is in them; the last one is as long as it is.
+/// Formats rows as a table whose columns are as wide as their longest cell.
 pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     let width = |i: usize| {
         let cells = rows.iter().filter_map(|row| row.get(i)).map(|cell| cell.chars().count());
@@ -386,7 +405,7 @@ mod tests {
             let with = |url| format!("tidegate {command} {url}");
             let parsed = |line: String| crate::pages::command().try_get_matches_from(line.split(' '));
             let error = parsed(with("gw.example:8800")).unwrap_err().to_string();
-            assert!(error.contains("must begin with http://"), "{error}");
+            assert!(error.contains("must start with http://"), "{error}");
             parsed(with("https://gw.example:8800")).unwrap();
         }
     }
@@ -399,12 +418,12 @@ mod tests {
             scope.spawn(|| {
                 let (mut client, _) = listener.accept().unwrap();
                 assert!(client.read(&mut [0; 4096]).unwrap() > 0);
-                // The alert "protocol version", of TLS.
+                // A TLS `protocol_version` alert.
                 std::io::Write::write_all(&mut client, &[21, 3, 3, 0, 2, 2, 70]).unwrap();
             });
             CloudArgs::at(Some(url), None, None).client().unwrap().get("/v1/nodes").unwrap_err()
         });
-        assert!(error.message.contains("write https://"), "{}", error.message);
+        assert!(error.message.contains("use an https:// URL"), "{}", error.message);
     }
 
     #[test]
@@ -424,7 +443,7 @@ mod tests {
         let json = |text: &str| serde_json::from_str::<Value>(text).unwrap();
         assert_eq!(named(&json(r#"{"version":12,"sha256":"00ff"}"#)), "version 12");
         assert_eq!(named(&json(r#"{"version":null,"sha256":"0123456789abcdef"}"#)), "0123456789ab");
-        assert_eq!(named(&json(r#"{"version":null,"sha256":null}"#)), "own file");
+        assert_eq!(named(&json(r#"{"version":null,"sha256":null}"#)), "local");
         assert_eq!(ago(&Value::Null), "never");
         assert!(ago(&json("\"2020-01-01T00:00:00Z\"")).ends_with(" d ago"));
         assert_eq!(encode("a/b c"), "a%2Fb%20c");

@@ -1,4 +1,4 @@
-//! `tidegate command`: sends commands to devices over a gateway's HTTP interface, lists and cancels them.
+//! `tidegate command`: sends, lists and cancels device commands through a gateway's HTTP API.
 
 use std::fs;
 use std::io::Write as _;
@@ -20,16 +20,17 @@ use tidegate_common::sys::random;
 use tidegate_config::Mode;
 use tidegate_config::units::parse_duration;
 
-/// Exit code: the device failed or rejected the command, or it expired or was cancelled.
+/// Exit code for a command that failed, was rejected by the device, expired or was canceled.
 const EXIT_NOT_DONE: u8 = 1;
 
-/// Time to connect and for an answer that nobody waits for.
+/// Timeout of one request to the gateway, including the connection. Longer than [`POLL_MAX`].
 const ANSWER_MAX: Duration = Duration::from_secs(35);
 
-/// One request waits at most so long, for proxies on the way: the next goes on.
+/// Maximum duration of one long poll, short enough for proxies. Longer waits use several requests.
 const POLL_MAX: Duration = Duration::from_secs(25);
 
-/// Longest answer that is read: 10,000 commands of a device come in pieces of 256 KiB, but one may have 4 MiB, in base64.
+/// Maximum size of a response. Command lists come in pages of 256 KiB, but a single command may have 4 MiB, encoded in
+/// base64.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 
 const AFTER_SEND: &str = "\
@@ -39,69 +40,68 @@ Examples:
   tidegate command send press-7 firmware --file update.bin --id update-2026-02
   tidegate command send sensor-3 reboot --node press-7 --cloud http://cloud.example:8900
 
-Exit codes: 0 taken, or done with --wait; 1 failed, rejected, expired or
-cancelled; 64 refused; 75 no answer in time, or no gateway there (try again).";
+Exit codes: 0 queued, or with --wait completed; 1 failed, rejected by the device, expired or canceled; 64 invalid
+request; 75 no result in time, or the gateway is unreachable (try again).";
 
-/// Commands for devices.
 #[derive(Subcommand, Clone, Debug)]
 pub enum Action {
     /// Send a command to a device
     ///
-    /// Returns once the command is on the gateway's disk. It waits there until the device answers, also across restarts, and
-    /// is given to the device by HTTP or MQTT whenever it asks. Prints the command's id.
+    /// Prints the command's ID once the command is stored on the gateway's disk. It stays queued, even across restarts,
+    /// until the device responds. The device receives it over HTTP or MQTT.
     ///
-    /// With --wait, returns when the device has answered, and prints its answer. With --id, the same command can be sent again
-    /// without harm: it is taken once.
+    /// With --wait, waits for the device's result and prints it. With --id, sending the same command again is safe: it
+    /// is queued only once.
     #[command(after_long_help = AFTER_SEND)]
     Send(SendArgs),
-    /// List what waits for a device, in the order in which it gets it
+    /// List a device's pending commands in delivery order
     List(ListArgs),
-    /// Take a command back that waits
+    /// Cancel a pending command
     ///
-    /// A device that has begun with it is not told. Exit codes: 0 cancelled; 64 there is no such command, or it is over.
+    /// A device that has already started the command is not notified. Exit codes: 0 canceled; 64 the command is unknown
+    /// or has already finished.
     Cancel(CancelArgs),
 }
 
-/// Where the gateway is.
+/// Options that select the gateway's address and the operator's token.
 #[derive(Args, Clone, Debug)]
 pub struct Where {
-    /// The gateway's address [default: from its configuration]
+    /// URL of the gateway's API [default: from the configuration]
     #[arg(long, value_name = "URL", env = "TIDEGATE_EDGE", value_parser = http_url)]
     url: Option<String>,
-    /// Configuration file from which to take the address and the local token [default: the installed one]
+    /// Configuration file that provides the address and the local token [default: the installed one]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
-    /// File with the token of an operator
+    /// File with an operator's token
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
 }
 
-/// What to send.
 #[derive(Args, Clone, Debug)]
 pub struct SendArgs {
-    /// The device
+    /// Name of the target device
     device: String,
-    /// What to do
+    /// Name of the command, such as reboot
     name: String,
-    /// Parameters, as JSON
+    /// Parameters of the command, as JSON
     #[arg(long, value_name = "JSON", conflicts_with = "file")]
     data: Option<String>,
-    /// File with the parameters, sent as it is
+    /// File to send unchanged as the command's parameters
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// What the file is
+    /// Media type of the --file content
     #[arg(long, value_name = "TYPE", default_value = "application/octet-stream", requires = "file")]
     content_type: String,
-    /// Give it up after this time (30s, 1h, 7d) instead of commands.expiry
+    /// Discard the command after this time, such as 30s, 1h or 7d [default: commands.expiry]
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
-    /// Wait so long for the device's answer
+    /// Wait up to this long for the device's result
     #[arg(long, value_name = "TIME")]
     wait: Option<String>,
-    /// The command's id, instead of a new one
+    /// ID for the command, which makes retries safe [default: a new one]
     #[arg(long)]
     id: Option<String>,
-    /// Send it through the cloud to the device behind this gateway; its answer comes upstream as an event
+    /// Send the command through the cloud to a device of this gateway; the result arrives as an event
     #[arg(long, value_name = "NODE", conflicts_with_all = ["wait", "url"])]
     node: Option<String>,
     #[command(flatten)]
@@ -110,38 +110,34 @@ pub struct SendArgs {
     cloud: CloudAt,
 }
 
-/// Where the cloud is.
 #[derive(Args, Clone, Debug)]
 pub struct CloudAt {
-    /// With --node: where the cloud mode listens; without it http://127.0.0.1:8900, or what --config says
+    /// With --node: URL of the cloud's API [default: from the configuration]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
 }
 
-/// Whose commands.
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
-    /// The device
+    /// Device whose pending commands to list
     device: String,
-    /// Print JSON, one line each
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     at: Where,
 }
 
-/// Which command.
 #[derive(Args, Clone, Debug)]
 pub struct CancelArgs {
-    /// The device
+    /// Device that the command was sent to
     device: String,
-    /// The command's id
+    /// ID of the command, as printed by `tidegate command send`
     id: String,
     #[command(flatten)]
     at: Where,
 }
 
-/// Runs it and says how it ended.
 pub fn run(command: &Action) -> ExitCode {
     let done = match command {
         Action::Send(args) => send(args),
@@ -167,7 +163,7 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
         print(&format!("{id}\n"));
         return Ok(ExitCode::SUCCESS);
     };
-    eprintln!("tidegate: command {id} waits for {}", args.device);
+    eprintln!("tidegate: command {id} is queued; waiting for {} to respond", args.device);
     let end = Instant::now() + wait;
     loop {
         let left = end.saturating_duration_since(Instant::now()).min(POLL_MAX);
@@ -177,7 +173,8 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
             Some("waiting") if Instant::now() < end => {}
             Some("waiting") => {
                 eprintln!(
-                    "tidegate: no answer in time; the command still waits: \"tidegate command cancel {} {id}\" takes it back",
+                    "tidegate: timed out, but the command is still queued; cancel it with `tidegate command cancel \
+                     {} {id}`",
                     args.device
                 );
                 return Ok(ExitCode::from(EXIT_TEMPORARY));
@@ -191,10 +188,10 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
     }
 }
 
-/// The same command, signed by the cloud; it waits at the gateway as one that was sent there.
+/// Sends the command through the cloud, which signs it. The gateway queues it like a command that was sent locally.
 fn send_through_cloud(args: &SendArgs, node: &str) -> Result<ExitCode, CliError> {
     let mut args = args.clone();
-    // Given again after a lost answer it must be the same.
+    // A fixed ID makes the request idempotent if the response is lost.
     args.id.get_or_insert_with(random::uuid_v7);
     let Where { config, token_file, .. } = args.at.clone();
     let cloud = CloudArgs::at(args.cloud.cloud.clone(), config, token_file).client()?;
@@ -220,9 +217,9 @@ fn body_of(args: &SendArgs) -> Result<String, CliError> {
     }
     let body = body.to_string();
     let Some(data) = &args.data else { return Ok(body) };
-    // As it was written: a number must not change on the way.
+    // Pass the JSON through verbatim, because parsing and reformatting could change numbers.
     let data: &RawValue = serde_json::from_str(data)
-        .map_err(|e| CliError::usage(format!("--data is not JSON: {e}; a text is written '\"like this\"'")))?;
+        .map_err(|e| CliError::usage(format!("--data is not valid JSON: {e}; quote a string '\"like this\"'")))?;
     Ok(format!("{},\"data\":{}}}", body.strip_suffix('}').unwrap_or(&body), data.get()))
 }
 
@@ -251,7 +248,7 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
         after = format!("&after={}", text(&last["id"]));
     }
     if !any && !args.json {
-        eprintln!("nothing waits for {}", args.device);
+        eprintln!("no pending commands for {}", args.device);
     }
     Ok(())
 }
@@ -272,15 +269,20 @@ fn text(value: &Value) -> String {
 }
 
 fn print(line: &str) {
-    // A closed pipe (`| head`) is no failure of ours.
+    // Ignore a closed pipe (`| head`).
     let _ = std::io::stdout().write_all(line.as_bytes());
 }
 
-/// The gateway's HTTP interface.
+/// Fetches `/v1/status` from the gateway at `url`, with the same credentials as `tidegate command`.
+pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Result<Value, CliError> {
+    Gateway::new(&Where { url: Some(url), config, token_file })?.call("GET", "/v1/status", None)
+}
+
+/// Blocking client for a gateway's HTTP API.
 struct Gateway {
     agent: Agent,
     url: String,
-    /// Or why there is none.
+    /// The bearer token, or the reason why the local token is unavailable.
     token: Result<Option<String>, String>,
 }
 
@@ -300,17 +302,18 @@ impl Gateway {
         Ok(Self { agent: agent.into(), url, token })
     }
 
-    /// The answer's JSON; a refusal is an error in the gateway's words.
+    /// Sends a request and returns the JSON response. An error status becomes an error with the gateway's message.
     fn call(&self, method: &str, path: &str, body: Option<String>) -> Result<Value, CliError> {
         let url = format!("{}{path}", self.url);
         let unreachable = |e: ureq::Error| {
-            CliError::temporary(format!("cannot reach the gateway at {url}: {e}; is it running, and is --url right?"))
+            CliError::temporary(format!("cannot reach the gateway at {url}: {e}; check that it is running and that --url or --config is \
+                 correct"))
         };
         let mut request = ureq::http::Request::builder().method(method).uri(&url);
         if let Ok(Some(token)) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        let wrong = |e: ureq::http::Error| CliError::usage(format!("--url {url}: {e}"));
+        let wrong = |e: ureq::http::Error| CliError::usage(format!("invalid --url {url}: {e}"));
         let answered = match body {
             Some(body) => {
                 let request = request.header("content-type", "application/json").body(body).map_err(wrong)?;
@@ -325,10 +328,10 @@ impl Gateway {
         if status.is_success() {
             return Ok(body);
         }
-        let detail = body["detail"].as_str().unwrap_or("no tidegate edge answers there");
+        let detail = body["detail"].as_str().unwrap_or("the server is not a Tidegate gateway");
         let message = match &self.token {
-            Err(why) if [401, 403].contains(&status.as_u16()) => format!("{url} asks for a token ({status}): {why}"),
-            _ => format!("{url}: {status}: {detail}"),
+            Err(why) if [401, 403].contains(&status.as_u16()) => format!("{url} requires a token ({status}): {why}"),
+            _ => format!("{url} responded with {status}: {detail}"),
         };
         Err(if status.is_server_error() || status == 429 {
             CliError::temporary(message)

@@ -1,4 +1,4 @@
-//! `tidegate config`: documents that are pushed to gateways, from the first draft to the last wave, and back.
+//! `tidegate config`: validates, signs, pushes and rolls back configuration documents for gateways.
 
 mod check;
 mod diff;
@@ -21,31 +21,41 @@ use tidegate_fleet::artefact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::artefact::keys::SECRET_KEY_FILE_BYTES_MAX;
 use tidegate_fleet::artefact::{Envelope, Kind, SecretKey};
 
-/// Commands on configuration documents.
+const AFTER: &str = "\
+To push a configuration document to gateways:
+  tidegate keys signing anna.key      creates a key and shows how to make gateways trust it
+  tidegate config check press.toml --policy config/policy.rego
+  tidegate config sign press.toml --key anna.key --version 1 --out press.signed
+  tidegate config verify press.signed --config edge.toml
+  tidegate nodes                      lists the gateways and what each one runs
+  tidegate config push press.signed --group plant-7 --wait
+  tidegate config history --node press-7";
+
 #[derive(Subcommand, Clone, Debug)]
+#[command(after_long_help = AFTER)]
 pub enum ConfigCommand {
-    /// Check a document: every mistake at once, with its line
+    /// Validate a document and list all errors with line numbers
     #[command(after_long_help = check::AFTER)]
     Check(check::Args),
-    /// Show what differs between two documents, or what a document changes on a gateway
+    /// Compare two documents, or show what a document changes on a gateway
     #[command(after_long_help = diff::AFTER)]
     Diff(diff::Args),
-    /// Sign a document
+    /// Validate a document and sign it with an artifact key
     #[command(after_long_help = sign::AFTER)]
     Sign(sign::Args),
-    /// Make and sign a keyring, which adds and revokes keys on gateways without a visit
+    /// Create and sign a keyring, which adds and revokes keys on gateways remotely
     #[command(after_long_help = keyring::AFTER)]
     Keyring(keyring::Args),
-    /// Check a signed file as a gateway would
+    /// Verify a signed file as a gateway would
     #[command(after_long_help = verify::AFTER)]
     Verify(verify::Args),
-    /// Push a document to gateways: check, sign, store, roll out in waves
+    /// Validate, sign and upload a document, then roll it out to gateways in waves
     #[command(after_long_help = push::AFTER)]
     Push(Box<push::Args>),
-    /// Put gateways back to what they ran before, or to a version
+    /// Return gateways to their previous document or to a given version
     #[command(after_long_help = rollback::AFTER)]
     Rollback(Box<rollback::Args>),
-    /// Show who changed what and when
+    /// Show who changed which configuration, and when
     #[command(after_long_help = history::AFTER)]
     History(history::Args),
 }
@@ -67,19 +77,19 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
 
 /// Reads a file of at most `bytes_max` bytes.
 pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, CliError> {
-    // With its room from the start: no copy of a key is left behind in a smaller one.
+    // Allocate the full capacity up front, so that no reallocation leaves a copy of a secret key in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(bytes_max.saturating_add(1)));
     let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
     File::open(path)
         .and_then(|file| file.take(limit).read_to_end(&mut bytes))
-        .map_err(|e| CliError::usage(format!("{}: cannot be read: {e}", path.display())))?;
+        .map_err(|e| CliError::usage(format!("cannot read {}: {e}", path.display())))?;
     if bytes.len() > bytes_max {
-        return Err(CliError::usage(format!("{}: has more than {bytes_max} bytes", path.display())));
+        return Err(CliError::usage(format!("{} is larger than the limit of {bytes_max} bytes", path.display())));
     }
     Ok(bytes)
 }
 
-/// A document as it is in a file: as text, or signed.
+/// Contents of a document file: plain TOML or a signed envelope.
 enum Given {
     Text(String),
     Signed(Envelope),
@@ -89,19 +99,19 @@ impl Given {
     fn read(path: &Path) -> Result<Self, CliError> {
         let name = path.display();
         let bytes = read(path, ENVELOPE_BYTES_MAX)?;
-        // No TOML begins with a brace.
+        // A TOML file cannot start with a brace, so this is a JSON envelope.
         if bytes.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{') {
             let envelope = Envelope::decode(&bytes).map_err(|e| {
-                CliError::usage(format!("{name}: is no signed file: {e}; \"tidegate config sign\" makes one"))
+                CliError::usage(format!("{name} is not a valid signed file: {e}; create one with `tidegate config sign`"))
             })?;
             return Ok(Self::Signed(envelope));
         }
         let text = String::from_utf8(bytes.to_vec())
-            .map_err(|_| CliError::usage(format!("{name}: is not UTF-8; save the file as UTF-8 text")))?;
+            .map_err(|_| CliError::usage(format!("{name} is not valid UTF-8; save the file as UTF-8 text")))?;
         Ok(Self::Text(text))
     }
 
-    /// The document's text, whoever signed it.
+    /// Returns the document's TOML text without verifying any signature.
     fn document(path: &Path) -> Result<String, CliError> {
         match Self::read(path)? {
             Self::Text(text) => Ok(text),
@@ -110,8 +120,8 @@ impl Given {
                     .map_err(|_| CliError::usage(format!("{}: the signed document is not UTF-8", path.display())))
             }
             Self::Signed(envelope) => {
-                let kind = envelope.kind().map_or_else(|| "something unknown".to_owned(), |kind| format!("a {kind}"));
-                Err(CliError::usage(format!("{}: is {kind}, not a configuration document", path.display())))
+                let kind = envelope.kind().map_or_else(|| "a payload of unknown type".to_owned(), |kind| format!("a {kind}"));
+                Err(CliError::usage(format!("{} contains {kind}, not a configuration document", path.display())))
             }
         }
     }
@@ -122,13 +132,13 @@ pub(super) fn secret_key(path: &Path) -> Result<SecretKey, CliError> {
     SecretKey::from_pem(&pem).map_err(|e| CliError::usage(format!("{}: {e}", path.display())))
 }
 
-/// Writes what was made: to a file, or to standard output.
+/// Writes `json` to the file `out`, or else returns it for stdout. `note` is a status line for the operator.
 pub(super) fn deliver(json: &str, out: Option<&Path>, note: &str) -> Result<String, CliError> {
     let Some(path) = out else {
         eprintln!("{note}");
         return Ok(format!("{json}\n"));
     };
     tidegate_common::sys::files::replace(path, format!("{json}\n").as_bytes())
-        .map_err(|e| CliError::temporary(format!("{}: cannot be written: {e}", path.display())))?;
+        .map_err(|e| CliError::temporary(format!("cannot write {}: {e}", path.display())))?;
     Ok(format!("{}: {note}\n", path.display()))
 }

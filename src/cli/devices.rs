@@ -1,5 +1,6 @@
-//! `tidegate devices`: who may come in, with which credential. Edits the devices file; a running gateway reads it again
-//! within seconds.
+//! `tidegate devices`: manages devices and their credentials in the devices file.
+//!
+//! A running gateway reloads the file within seconds.
 
 mod edit;
 
@@ -16,116 +17,113 @@ use tidegate_edge::ingest::identity::devices_file::{Device, Role};
 use tidegate_edge::ingest::identity::verify::{self, NoRandomness};
 
 const AFTER: &str = "\
-The file: --file, else identity.devices_file of --config (or TIDEGATE_CONFIG, TIDEGATE_IDENTITY_DEVICES_FILE).
-A running gateway reads it again within two seconds; connections of devices that were changed end, all others stay.
+The devices file is --file, or else identity.devices_file of --config (or TIDEGATE_CONFIG,
+TIDEGATE_IDENTITY_DEVICES_FILE). A running gateway reloads it within two seconds and disconnects only the devices that
+changed.
 
-  tidegate devices add press-7 --file devices.toml           prints a token, once
-  curl -H \"authorization: Bearer $TOKEN\" …                   HTTP
-  mosquitto_pub -u press-7 -P \"$TOKEN\" …                     MQTT: the token is the password
+  tidegate devices add press-7 --file devices.toml     prints a token, only once
+  curl -H \"authorization: Bearer $TOKEN\" …             HTTP
+  mosquitto_pub -u press-7 -P \"$TOKEN\" …               MQTT: the token is the password
 
-  tidegate devices rotate press-7            a second token; both are right until
-  tidegate devices rotate press-7 --finish   ends the older ones
-  tidegate devices disable press-7           shuts it out, also with a certificate or JSON web token
-  tidegate devices remove press-7            the same for good, without its role and topics
+  tidegate devices rotate press-7                adds a second token; both are valid
+  tidegate devices rotate press-7 --revoke-old   revokes all tokens but the newest
+  tidegate devices disable press-7               denies access, even with a certificate or JWT
+  tidegate devices remove press-7                also deletes its role and topics
 
-Tokens are the better choice for machines: nobody can guess one, and checking it costs nothing. A password costs the
-gateway some 30 ms and 7 MiB whenever it is seen for the first time.
+Prefer tokens for machines: they cannot be guessed and are cheap to verify. Verifying a password for the first time
+costs the gateway about 30 ms and 7 MiB.
 
-Exit codes: 0 done, 64 command line or file, 70 internal, 75 temporary.";
+Exit codes: 0 success; 64 invalid command line or file; 70 internal error; 75 temporary failure.";
 
-/// Commands on devices.
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum DevicesCommand {
-    /// Add a device; prints its token or password, once
+    /// Add a device and print its token or password, which is shown only once
     Add(AddArgs),
     /// List the devices, without secrets
     List(WhichFile),
-    /// Shut a device out; its connections end
+    /// Deny a device access and close its connections
     Disable(NameArgs),
-    /// Let a disabled device in again
+    /// Allow a disabled device to connect again
     Enable(NameArgs),
-    /// Remove a device for good; its credentials stay shut out
+    /// Remove a device; its credentials remain blocked
     Remove(NameArgs),
-    /// Give a device a new token (or password); prints it, once
+    /// Give a device a new token or password, which is shown only once
     Rotate(RotateArgs),
 }
 
-/// Where the devices are.
+/// Options that locate the devices file.
 #[derive(Args, Clone, Debug)]
 pub struct WhichFile {
-    /// The devices file
+    /// Devices file to use [default: identity.devices_file of the configuration]
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// The gateway's configuration, which names the devices file
+    /// Gateway configuration file that sets identity.devices_file
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
 }
 
-/// Which device.
 #[derive(Args, Clone, Debug)]
 pub struct NameArgs {
-    /// The device
+    /// Name of the device, as shown by `tidegate devices list`
     name: String,
     #[command(flatten)]
     which: WhichFile,
 }
 
-/// A new device.
 #[derive(Args, Clone, Debug)]
 pub struct AddArgs {
-    /// The device: {device} in topics, the subject of its events
+    /// Name of the device, used as {device} in topics and as the subject of its events
     name: String,
     #[command(flatten)]
     credential: CredentialArgs,
-    /// Name in its certificate, where it is not the device's
+    /// Name in the device's certificate, if it differs from the device name
     #[arg(long, value_name = "NAME", requires = "certificate")]
     certificate_name: Option<String>,
-    /// What it is for
+    /// Role that determines the device's permissions
     #[arg(long, value_enum, default_value_t = RoleArg::Device)]
     role: RoleArg,
     #[command(flatten)]
     which: WhichFile,
 }
 
-/// What it shows.
+/// Mutually exclusive options for how a new device authenticates.
 #[derive(Args, Clone, Debug)]
 #[group(multiple = false)]
 pub struct CredentialArgs {
-    /// A token (the default)
+    /// Generate and print a token (the default)
     #[arg(long)]
     token: bool,
-    /// A password, made up and printed
+    /// Generate and print a password
     #[arg(long)]
     password: bool,
-    /// A password, read from the first line of standard input
+    /// Read a password from the first line of standard input
     #[arg(long)]
     password_stdin: bool,
-    /// A client certificate (see: tidegate keys device)
+    /// Authenticate with a client certificate (see `tidegate keys device`)
     #[arg(long)]
     certificate: bool,
 }
 
-/// A new credential.
 #[derive(Args, Clone, Debug)]
 pub struct RotateArgs {
-    /// The device
+    /// Name of the device, as shown by `tidegate devices list`
     name: String,
-    /// A new password instead of a token; the old one ends at once
-    #[arg(long, conflicts_with = "finish")]
+    /// Generate a new password instead of a token; the old password stops working immediately
+    #[arg(long, conflicts_with = "revoke_old")]
     password: bool,
-    /// End all tokens but the newest
+    /// Revoke all tokens except the newest
     #[arg(long)]
-    finish: bool,
+    revoke_old: bool,
     #[command(flatten)]
     which: WhichFile,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum RoleArg {
-    /// Sends events, takes commands
+    /// Can send events and receive commands
     Device,
-    /// May also send commands to devices and read the gateway's status
+    /// Can also send commands to devices and read the gateway's status
     Operator,
 }
 
@@ -152,11 +150,12 @@ pub fn run(command: &DevicesCommand) -> Result<(), CliError> {
             file.edit(|text| Ok(text.remove(&args.name)?))?;
             let (name, path) = (&args.name, file.path.display());
             say(&format!(
-                "{name} is removed. A small entry in {path} keeps its credentials shut out, also a certificate or JSON web token with \
-                 this name"
+                "removed {name}. An entry remains in {path} to block its credentials, including any certificate or \
+                 JWT with this name"
             ));
             say(&format!(
-                "to let it in again: tidegate devices enable {name}; with a new credential: tidegate devices add {name}"
+                "to restore access, run `tidegate devices enable {name}`, or `tidegate devices add {name}` for a new \
+                 credential"
             ));
             Ok(())
         }
@@ -188,15 +187,15 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
         was_removed = text.is_removed(&args.name);
         Ok(text.add(&args.name, &entries)?)
     })?;
-    say(&format!("{} is in {}", args.name, file.path.display()));
+    say(&format!("added {} to {}", args.name, file.path.display()));
     if was_removed {
         say(
-            "it had been removed, and is let in again: also whoever has its old certificate or JSON web token. If the device was stolen, \
-             remove it again and give the new one another name",
+            "this device had been removed, so its old certificate or JWT is now valid again. If the device was \
+             stolen, remove it again and give the new one a different name",
         );
     }
     if let Some(secret) = shown {
-        say("what it shows; this is the only time that it can be seen:");
+        say("this is the device's credential; it will not be shown again:");
         print_secret(&secret)?;
     }
     file.remind();
@@ -209,20 +208,20 @@ fn disable(args: &NameArgs, disabled: bool) -> Result<(), CliError> {
         let meant = Device { disabled, ..text.device(&args.name)?.clone() };
         Ok(text.set(&args.name, "disabled", disabled.then_some("true"), &meant)?)
     })?;
-    say(&format!("{} is {}", args.name, if disabled { "shut out" } else { "let in again" }));
+    say(&format!("{} is {}", args.name, if disabled { "disabled" } else { "enabled" }));
     Ok(())
 }
 
 fn rotate(args: &RotateArgs) -> Result<(), CliError> {
     let file = args.which.find()?;
-    if args.finish {
+    if args.revoke_old {
         file.edit(|text| {
             let device = text.present(&args.name)?;
             let newest: Vec<[u8; 32]> = device.tokens.iter().take(1).copied().collect();
             let value = hashes(&newest);
             Ok(text.set(&args.name, "token_sha256", Some(&value), &Device { tokens: newest, ..device.clone() })?)
         })?;
-        say(&format!("{} has one token, the newest", args.name));
+        say(&format!("revoked all tokens of {} except the newest", args.name));
         return Ok(());
     }
     let secret = if args.password { verify::new_password()? } else { verify::new_token()? };
@@ -232,16 +231,16 @@ fn rotate(args: &RotateArgs) -> Result<(), CliError> {
             let meant = Device { password: Some(hash.clone()), ..text.present(&args.name)?.clone() };
             Ok(text.set(&args.name, "password", Some(&quoted(&hash)), &meant)?)
         })?;
-        say("the new password; this is the only time that it can be seen:");
+        say("this is the new password; it will not be shown again:");
     } else {
         file.edit(|text| {
             let device = text.present(&args.name)?;
-            // The newest stands first.
+            // The newest token comes first in the list.
             let tokens = [&[verify::token_hash(secret.as_bytes())][..], &device.tokens].concat();
             let value = hashes(&tokens);
             Ok(text.set(&args.name, "token_sha256", Some(&value), &Device { tokens, ..device.clone() })?)
         })?;
-        say(&format!("the new token; the older ones stay right until: tidegate devices rotate {} --finish", args.name));
+        say(&format!("this is the new token; older tokens stay valid until you run `tidegate devices rotate {} --revoke-old`", args.name));
     }
     print_secret(&secret)
 }
@@ -250,13 +249,13 @@ fn list(file: &Devices) -> Result<(), CliError> {
     let name = file.path.display().to_string();
     let text = file.read()?.ok_or_else(|| {
         CliError::usage(format!(
-            "there is no devices file {name}; name another one, or \"tidegate devices add\" makes it"
+            "the devices file {name} does not exist; check the path, or create it with `tidegate devices add`"
         ))
     })?;
     let text = Text::new(&name, &text)?;
     let mut out = String::new();
     let width = text.devices().iter().map(|d| d.name.chars().count()).max().unwrap_or(0).max(4);
-    out.push_str(&format!("{:width$}  {:8}  {:8}  shows\n", "name", "role", "state"));
+    out.push_str(&format!("{:width$}  {:8}  {:8}  credentials\n", "name", "role", "state"));
     for (device, is_removed) in text.all() {
         let role = if device.role == Role::Operator { "operator" } else { "device" };
         let state = match device.disabled {
@@ -266,7 +265,7 @@ fn list(file: &Devices) -> Result<(), CliError> {
         };
         out.push_str(&format!("{:width$}  {role:8}  {state:8}  {}\n", device.name, shows(device)));
     }
-    // Whoever closed the pipe does not want to read on.
+    // Ignore a closed pipe (`| head`).
     let _ = std::io::stdout().write_all(out.as_bytes());
     Ok(())
 }
@@ -281,15 +280,15 @@ fn shows(device: &Device) -> String {
     let certificate = format!("certificate {}", device.certificate_name());
     let certificate = device.certificate.as_ref().map(|_| certificate.clone());
     let all: Vec<String> = [tokens, password, certificate].into_iter().flatten().collect();
-    if all.is_empty() { format!("certificate {} or JSON web token", device.name) } else { all.join(", ") }
+    if all.is_empty() { format!("certificate {} or JWT", device.name) } else { all.join(", ") }
 }
 
 fn read_password() -> Result<String, CliError> {
     if std::io::stdin().is_terminal() {
-        say("type the password and Enter (it is shown); or: … --password-stdin < FILE");
+        say("type the password (it will be visible) and press Enter, or use --password-stdin < FILE");
     }
     let mut line = String::new();
-    std::io::stdin().lock().read_line(&mut line).map_err(|e| CliError::temporary(format!("standard input: {e}")))?;
+    std::io::stdin().lock().read_line(&mut line).map_err(|e| CliError::temporary(format!("cannot read standard input: {e}")))?;
     let password = line.trim_end_matches(['\r', '\n']);
     if password.is_empty() || password.len() > verify::PASSWORD_BYTES_MAX {
         let most = verify::PASSWORD_BYTES_MAX;
@@ -298,11 +297,11 @@ fn read_password() -> Result<String, CliError> {
     Ok(password.to_owned())
 }
 
-/// To standard output alone, so that `$(…)` gets the secret and nothing else.
+/// Prints the secret as the only output on stdout, so that `$(…)` captures nothing else.
 fn print_secret(secret: &str) -> Result<(), CliError> {
     writeln!(std::io::stdout(), "{secret}").map_err(|e| {
         CliError::temporary(format!(
-            "the secret could not be printed ({e}) and is lost: tidegate devices rotate makes another"
+            "cannot print the new secret ({e}), so it is lost; generate another with `tidegate devices rotate`"
         ))
     })
 }
@@ -311,11 +310,10 @@ fn say(text: &str) {
     eprintln!("tidegate: {text}");
 }
 
-/// The devices file that a command is about.
 #[derive(Debug)]
 struct Devices {
     path: PathBuf,
-    /// No configuration names it yet.
+    /// `true` if the file was given without a configuration, so the gateway may not be set up to use it yet.
     unnamed: bool,
 }
 
@@ -329,7 +327,7 @@ impl WhichFile {
         print_warnings(&warnings);
         let path = config.identity.devices_file.ok_or_else(|| {
             CliError::usage(
-                "no devices file: give --file FILE, or name one in the configuration and give that with --config:\n\
+                "no devices file; pass --file FILE, or pass --config with a configuration that contains:\n\
                  [identity]\nmode = \"required\"\ndevices_file = \"/etc/tidegate/devices.toml\"",
             )
         })?;
@@ -338,31 +336,31 @@ impl WhichFile {
 }
 
 impl Devices {
-    /// `None`: there is none yet.
+    /// Returns the file's text, or `None` if it does not exist yet.
     fn read(&self) -> Result<Option<String>, CliError> {
         match std::fs::read_to_string(&self.path) {
             Ok(text) => Ok(Some(text)),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(CliError::usage(format!("devices file {}: cannot be read: {e}", self.path.display()))),
+            Err(e) => Err(CliError::usage(format!("cannot read the devices file {}: {e}", self.path.display()))),
         }
     }
 
     fn edit(&self, change: impl FnOnce(&Text<'_>) -> Result<String, CliError>) -> Result<(), CliError> {
         let name = self.path.display().to_string();
-        let failed = |e: std::io::Error| CliError::temporary(format!("devices file {name}: cannot be written: {e}"));
+        let failed = |e: std::io::Error| CliError::temporary(format!("cannot write the devices file {name}: {e}"));
         let parent = self.path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
         files::create_dir_durable(parent).map_err(failed)?;
-        // One edit at a time. The directory's lock, for the file itself is replaced; an editor of text knows no lock, so
-        // what it wrote meanwhile is looked for as well.
+        // Allow one edit at a time. Lock the directory, because the file itself is replaced. Text editors ignore the
+        // lock, so also check for changes before writing.
         let _turn = files::lock_dir(parent).map_err(failed)?;
         let old = self.read()?;
         let new = change(&Text::new(&name, old.as_deref().unwrap_or_default())?)?;
         if self.read()? != old {
             return Err(CliError::temporary(format!(
-                "devices file {name}: somebody else changed it just now; try again"
+                "the devices file {name} was modified during this edit; try again"
             )));
         }
-        // Hashes are no secrets, and not for everybody either.
+        // The hashes are not secrets, but should not be world-readable either.
         files::replace_private(&self.path, new.as_bytes(), 0o640).map_err(failed)
     }
 
@@ -370,7 +368,8 @@ impl Devices {
         if self.unnamed {
             let path = std::path::absolute(&self.path).unwrap_or_else(|_| self.path.clone());
             let path = quoted(&path.display().to_string());
-            say(&format!("for a gateway to use it:\n\n[identity]\nmode = \"required\"\ndevices_file = {path}\n"));
+            say(&format!("to use this file, add to the gateway's configuration:\n\n\
+                 [identity]\nmode = \"required\"\ndevices_file = {path}\n"));
         }
     }
 }
@@ -385,7 +384,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = Devices { path: dir.path().join("devices.toml"), unnamed: true };
         let error = list(&file).unwrap_err();
-        assert!(error.code == EXIT_USAGE && error.message.contains("there is no devices file"), "{error}");
+        assert!(error.code == EXIT_USAGE && error.message.contains("does not exist; check the path"), "{error}");
         file.edit(|text| Ok(text.add("press-7", &[])?)).unwrap();
         assert!(file.read().unwrap().is_some_and(|text| text.contains("press-7")));
     }

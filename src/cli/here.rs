@@ -1,26 +1,27 @@
-//! Asks the gateway or cloud process that runs on this machine.
+//! Fetches status pages from the gateway or cloud process that runs on this machine.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use ureq::tls::TlsConfig;
 
-/// How long it may take to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// Largest page that is read: metrics of thousands of devices have some MiB.
+/// Maximum size of a response. The metrics of thousands of devices take several MiB.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
-/// What `path` shows at the address `listen`, whatever the status; else a sentence that says why nothing is shown.
+/// Returns the body of `path` at `listen`, regardless of the status code, or a message that says why the request
+/// failed.
 pub fn page(listen: SocketAddr, path: &str) -> Result<String, String> {
     let url = format!("http://{listen}{path}");
-    // A cloud with a certificate speaks HTTPS alone.
+    // A cloud process that has a certificate accepts only HTTPS.
     let read = read(&url).or_else(|e| read(&format!("https://{listen}{path}")).map_err(|_| e));
-    read.map_err(|e| format!("{url} does not answer ({e})"))
+    read.map_err(|e| format!("{url} does not respond ({e})"))
 }
 
 fn read(url: &str) -> Result<String, ureq::Error> {
-    // The certificate is for the name that others use. This is the machine's own address, and nothing secret is sent.
+    // Skip verification: the certificate is issued for the public name, while this is a local address and no secret is
+    // sent.
     let tls = TlsConfig::builder().disable_verification(true).build();
     let agent: ureq::Agent = ureq::Agent::config_builder()
         .timeout_global(Some(ANSWER_MAX))

@@ -1,5 +1,4 @@
-//! `tidegate keys`: a private authority, the certificate of this gateway, certificates of devices; keys that sign what is
-//! pushed.
+//! `tidegate keys`: creates a private CA, gateway and device certificates, signing keys and outbox encryption keys.
 
 mod list;
 mod signing;
@@ -27,112 +26,110 @@ use tidegate_common::sys::{files, random};
 use tidegate_mqtt::rules::is_name;
 use tidegate_storage::outbox::add_key;
 
-/// How long the private authority is valid: longer than the machines that trust it.
+/// Validity of the private CA, chosen to outlast the machines that trust it.
 const AUTHORITY_DAYS: i64 = 20 * 365;
 
-/// A clock before this (2024-01-01) was never set: certificates made by it would be over before they begin.
+/// Earliest plausible time (2024-01-01). An earlier clock was never set and would issue certificates that have already
+/// expired.
 const CLOCK_MIN_S: i64 = 1_704_067_200;
 
-/// Days of a certificate unless others are asked for: Apple's TLS takes none of a private authority that is valid for longer.
+/// Default validity of a certificate. Apple's TLS stack rejects certificates from a private CA that are valid for
+/// longer.
 const DAYS_DEFAULT: i64 = 825;
 
-/// Most days of a certificate: ten years, for devices that nobody will visit.
+/// Maximum validity of a certificate: ten years, for devices that cannot be serviced.
 const DAYS_MAX: i64 = 3650;
 
 const AFTER_SERVER: &str = "\
-Makes in DIR:
-  ca.pem       the authority: devices and browsers must trust it; nothing secret
-  ca.key       its key: keep it off this gateway if you can, whatever it signs is trusted
-  server.pem   this gateway's certificate for the names and addresses given
-  server.key   its key
+Creates these files in DIR:
+  ca.pem       the CA certificate, which devices and browsers must trust; not secret
+  ca.key       the CA's key; keep it off this gateway if you can, as anything it signs is trusted
+  server.pem   the gateway's certificate for the given names and addresses
+  server.key   the gateway's key
 
-Keys are readable by their owner alone (0600), who is the owner of DIR: make DIR as the user that runs the gateway.
-With the same DIR again it keeps the authority and the gateway's key and renews the certificate; a running gateway takes
-the new one within seconds. Files that it did not make are never overwritten without --force.
+Keys have mode 0600 and belong to the owner of DIR, so create DIR as the user that runs the gateway. Running the command
+again with the same DIR keeps the CA and the gateway's key and renews the certificate; a running gateway loads it within
+seconds. Files that this command did not create are overwritten only with --force.
 
   tidegate keys server --name gw.plant.example --ip 192.168.1.5 --dir /etc/tidegate/tls";
 
 const AFTER_DEVICE: &str = "\
-Makes NAME.pem and NAME.key in DIR, signed by the authority that \"tidegate keys server\" made there. The certificate's common
-name is NAME, which identity.certificate_name = \"common-name\" (the default) takes for the device's name.
+Creates NAME.pem and NAME.key in DIR, signed by the CA that \"tidegate keys server\" created there. The certificate's
+common name is NAME, which the gateway uses as the device name with identity.certificate_name = \"common-name\" (the
+default).
 
   tidegate keys device press-7 --dir /etc/tidegate/tls
   tidegate devices add press-7 --certificate --file /etc/tidegate/devices.toml";
 
 const AFTER_OUTBOX: &str = "\
-The file belongs to the owner of its directory and can be read by him alone. The first key writes, all of them read: called again,
-this command puts a new one on top, which counts from the gateway's next start. An old line may go once what it wrote is delivered;
-the gateway refuses to start without a key that it still needs.
+The file belongs to the owner of its directory, and only that user can read it. The first key encrypts, and all keys
+decrypt. Running the command again adds a new first key, which takes effect at the gateway's next start. You can delete
+an old key once its events are delivered; the gateway refuses to start without a key that it still needs.
 
   sudo tidegate keys outbox /etc/tidegate/tls/outbox.key
   outbox.key_file = \"/etc/tidegate/tls/outbox.key\"          in edge.toml";
 
-/// Commands on keys.
 #[derive(Subcommand, Clone, Debug)]
 pub enum KeysCommand {
-    /// Make or renew this gateway's certificate, and a private authority for it
+    /// Create or renew this gateway's certificate, and create a private CA if needed
     #[command(after_long_help = AFTER_SERVER)]
     Server(ServerArgs),
-    /// Make or renew a device's certificate
+    /// Create or renew a device's client certificate
     #[command(after_long_help = AFTER_DEVICE)]
     Device(DeviceArgs),
-    /// Show the certificates in a directory and when they end
+    /// List the certificates in a directory with their expiry dates
     List(ListArgs),
-    /// Make a key that signs documents, keyrings or assignments (tidegate config)
+    /// Create a key for signing documents, keyrings or assignments (see `tidegate config`)
     #[command(after_long_help = signing::AFTER)]
     Signing(signing::Args),
-    /// Make a key that encrypts the events on this gateway's disk, or replace it by a new one
+    /// Create or rotate the key that encrypts events on this gateway's disk
     #[command(after_long_help = AFTER_OUTBOX)]
     Outbox(OutboxArgs),
 }
 
-/// Which file.
 #[derive(Args, Clone, Debug)]
 pub struct OutboxArgs {
-    /// File with the keys; the new one goes on top
+    /// Key file to create or extend; the new key becomes its first line
     file: PathBuf,
 }
 
-/// Which directory.
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
-    /// Directory with the files
+    /// Directory that contains the certificates
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }
 
-/// This gateway's certificate.
 #[derive(Args, Clone, Debug)]
 pub struct ServerArgs {
-    /// Host name that devices connect to; may be given several times
+    /// Host name that devices connect to; can be repeated
     #[arg(long, value_name = "HOST")]
     name: Vec<String>,
-    /// Address that devices connect to; may be given several times
+    /// IP address that devices connect to; can be repeated
     #[arg(long, value_name = "ADDRESS")]
     ip: Vec<IpAddr>,
     #[command(flatten)]
     place: Place,
 }
 
-/// A device's certificate.
 #[derive(Args, Clone, Debug)]
 pub struct DeviceArgs {
-    /// The device
+    /// Name of the device, used as the certificate's common name
     name: String,
     #[command(flatten)]
     place: Place,
 }
 
-/// Where to, and for how long.
+/// Options shared by `keys server` and `keys device`.
 #[derive(Args, Clone, Debug)]
 struct Place {
-    /// Directory for the files
+    /// Directory for the certificates and keys
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Days for which the certificate is valid
+    /// Validity of the certificate in days
     #[arg(long, default_value_t = DAYS_DEFAULT, value_parser = clap::value_parser!(i64).range(1..=DAYS_MAX))]
     days: i64,
-    /// Overwrite files that this command did not make
+    /// Overwrite files that this command did not create
     #[arg(long)]
     force: bool,
 }
@@ -146,7 +143,7 @@ pub fn run(command: &KeysCommand) -> Result<(), CliError> {
         KeysCommand::Outbox(args) => outbox_key(&args.file)?,
         KeysCommand::List(args) => list::list(&args.dir, clock.unix_ms() / 1000)?,
     };
-    // Whoever closed the pipe does not want to read on; the files are there.
+    // Ignore a closed pipe; the files are already written.
     let _ = writeln!(io::stdout(), "{text}");
     Ok(())
 }
@@ -154,12 +151,13 @@ pub fn run(command: &KeysCommand) -> Result<(), CliError> {
 fn server(args: &ServerArgs, clock: &Clock) -> Result<String, CliError> {
     let Some(host) = args.name.first().cloned().or_else(|| args.ip.first().map(ToString::to_string)) else {
         return Err(CliError::usage(
-            "give at least one --name or --ip: what devices connect to must be in the certificate",
+            "the certificate must contain the name or address that devices connect to; pass at least one --name or \
+             --ip",
         ));
     };
     let now = now(clock)?;
     let mut params = CertificateParams::new(args.name.clone())
-        .map_err(|e| CliError::usage(format!("--name {}: {e}; write host names", args.name.join(" "))))?;
+        .map_err(|e| CliError::usage(format!("invalid --name {}: {e}; use DNS host names", args.name.join(" "))))?;
     params.subject_alt_names.extend(args.ip.iter().map(|ip| SanType::IpAddress(*ip)));
     params.distinguished_name.push(DnType::CommonName, &host);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -173,7 +171,8 @@ fn device(args: &DeviceArgs, clock: &Clock) -> Result<String, CliError> {
     let reserved = matches!(args.name.as_str(), "ca" | "server");
     if !is_name(&args.name) || !args.name.chars().all(plain) || args.name.starts_with('.') || reserved {
         return Err(CliError::usage(format!(
-            "{:?} cannot be a file's and a device's name; write letters, digits, - _ . (and not \"ca\" or \"server\")",
+            "{:?} is not valid as both a device name and a file name; use letters, digits, - _ and ., and avoid \
+             \"ca\" and \"server\"",
             args.name
         )));
     }
@@ -181,7 +180,8 @@ fn device(args: &DeviceArgs, clock: &Clock) -> Result<String, CliError> {
     let authority = Authority::find(&args.place.dir)?.ok_or_else(|| {
         let dir = args.place.dir.display();
         CliError::usage(format!(
-            "there is no authority (ca.pem) in {dir}; make one first: tidegate keys server --dir {dir} --name HOST"
+            "{dir} contains no CA certificate (ca.pem); create one with `tidegate keys server --dir {dir} --name \
+             HOST`"
         ))
     })?;
     let mut params = CertificateParams::default();
@@ -190,15 +190,16 @@ fn device(args: &DeviceArgs, clock: &Clock) -> Result<String, CliError> {
     let until = authority.sign(&args.name, params, &args.place, now)?;
     let (dir, name) = (absolute(&args.place.dir), &args.name);
     Ok(format!(
-        "Made {dir}/{name}.pem and {dir}/{name}.key, valid until {until}. Both go to the device, with ca.pem; keep no copy of the key.
+        "Created {dir}/{name}.pem and {dir}/{name}.key, valid until {until}.
+Copy both and ca.pem to the device, and keep no copy of the key.
 
-The gateway must ask for certificates; set in edge.toml:
+To make the gateway request client certificates, set in edge.toml:
 
 [tls]
 client_ca_file = \"{dir}/ca.pem\"
 client_certificates = \"optional\"
 
-and know the device, if it is to be shut out again or to have rights of its own:
+To be able to disable the device or give it its own permissions, register it:
 
   tidegate devices add {name} --certificate --config edge.toml
 
@@ -211,14 +212,14 @@ Try:
 
 fn next_steps(dir: &Path, host: &str, until: &str) -> String {
     let dir = absolute(dir);
-    // Beside the directory of keys, as in /etc/tidegate.
+    // Suggest a devices file next to the key directory, as in /etc/tidegate.
     let devices = absolute(&Path::new(&dir).parent().unwrap_or(Path::new("/")).join("devices.toml"));
-    // An IPv6 address stands in brackets in a URL.
+    // URLs need brackets around an IPv6 address.
     let in_url = if host.parse::<std::net::Ipv6Addr>().is_ok() { format!("[{host}]") } else { host.to_owned() };
     format!(
-        "Made {dir}/server.pem and {dir}/server.key, signed by {dir}/ca.pem, valid until {until}.
+        "Created {dir}/server.pem and {dir}/server.key, signed by {dir}/ca.pem, valid until {until}.
 
-Set in edge.toml (a [section] may be there only once):
+Set in edge.toml (each [section] may appear only once):
 
 [tls]
 certificate_file = \"{dir}/server.pem\"
@@ -234,7 +235,7 @@ tls_listen = \"0.0.0.0:8883\"
 mode = \"required\"
 devices_file = \"{devices}\"
 
-Make a device, start the gateway with that file, and try:
+Add a device, start the gateway with this configuration, and try:
   TOKEN=$(tidegate devices add press-7 --config edge.toml)
   curl --cacert {dir}/ca.pem -H \"authorization: Bearer $TOKEN\" -H 'content-type: application/json' -d '{{\"temperature\":21.5}}' \\
        https://{in_url}:8843/v1/devices/press-7/events
@@ -246,14 +247,15 @@ fn outbox_key(file: &Path) -> Result<String, CliError> {
     let keys = add_key(file).map_err(CliError::usage)?;
     let (new, old) = (keys.writing().id, keys.ids().count() - 1);
     let what = match old {
-        0 => "Set in edge.toml, and start the gateway anew:".to_owned(),
+        0 => "Set this in edge.toml and restart the gateway:".to_owned(),
         _ => {
-            format!("It counts from the gateway's next start; {old} older ones still read. It must have in edge.toml:")
+            format!("The key takes effect at the gateway's next start; {old} older keys still decrypt. edge.toml must \
+                 contain:")
         }
     };
     let path = absolute(file);
     Ok(format!(
-        "Made the key {new} in {path}. Keep a copy of the file somewhere else: without it nobody can read what it encrypts.\n{what}\n\n\
+        "Created key {new} in {path}. Back up this file: without it, the encrypted events cannot be read.\n{what}\n\n\
          [outbox]\nkey_file = \"{path}\""
     ))
 }
@@ -266,16 +268,16 @@ fn now(clock: &Clock) -> Result<DateTime<Utc>, CliError> {
     let now = DateTime::from_timestamp_millis(clock.unix_ms()).unwrap_or_default();
     if now.timestamp() < CLOCK_MIN_S {
         return Err(CliError::temporary(format!(
-            "this machine's clock says {now}; set it first, or nobody takes the certificate"
+            "the system clock reads {now}, so the certificate would be invalid; set the clock first"
         )));
     }
     Ok(now)
 }
 
-/// From yesterday, for clocks that are behind, for so many days.
+/// Makes the certificate valid for `days` days from now. Validity starts yesterday, to tolerate clocks that are behind.
 fn valid(params: &mut CertificateParams, now: DateTime<Utc>, days: i64) {
     let day = |at: DateTime<Utc>| {
-        // Months and days fit their types.
+        // Month and day numbers always fit in a `u8`.
         let small = |n: u32| u8::try_from(n).unwrap_or(1);
         date_time_ymd(at.year(), small(at.month()), small(at.day()))
     };
@@ -283,7 +285,7 @@ fn valid(params: &mut CertificateParams, now: DateTime<Utc>, days: i64) {
     params.not_after = day(now + Duration::days(days));
 }
 
-/// The private authority of a directory.
+/// The private certificate authority stored in a key directory (`ca.pem` and `ca.key`).
 struct Authority {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
@@ -300,20 +302,20 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        // Two authorities of one name confuse whoever trusts both.
+        // Use a random name: two CAs with the same name confuse clients that trust both.
         params.distinguished_name.push(DnType::CommonName, format!("Tidegate authority {}", &random::hex16()[..8]));
         valid(&mut params, now, AUTHORITY_DAYS);
         let key = KeyPair::generate().map_err(CliError::internal)?;
         let made = params.self_signed(&key).map_err(CliError::internal)?;
         files::create_dir_durable(&place.dir).map_err(|e| failed(&place.dir, &e))?;
-        // The key first: a certificate without its key is of no use, and would be in the way.
+        // Write the key first: a certificate without its key is useless and would block the next run.
         write(&place.dir.join("ca.key"), &key.serialize_pem(), 0o600)?;
         write(&place.dir.join("ca.pem"), &made.pem(), 0o644)?;
-        let missing = || CliError::internal("the authority that was just made is not there");
+        let missing = || CliError::internal("cannot find the CA files that were just created");
         Self::find(&place.dir)?.ok_or_else(missing)
     }
 
-    /// `None`: neither of its files is there.
+    /// Loads the CA from `dir`. Returns `None` if there is no `ca.pem`.
     fn find(dir: &Path) -> Result<Option<Self>, CliError> {
         let (certificate_file, key_file) = (dir.join("ca.pem"), dir.join("ca.key"));
         let (certificate, key) = match (read(&certificate_file)?, read(&key_file)?) {
@@ -321,27 +323,28 @@ impl Authority {
             (Some(_), None) => {
                 let (key, pem) = (key_file.display(), certificate_file.display());
                 return Err(CliError::usage(format!(
-                    "{key} is missing, the key of {pem}; put it there, or make another authority with --force"
+                    "{key} is missing, so the CA {pem} cannot sign; restore it, or create a new CA with --force"
                 )));
             }
             (Some(certificate), Some(key)) => (certificate, key),
         };
         let bad = |path: &Path, e: &dyn std::fmt::Display| {
-            CliError::usage(format!("{}: {e}; make another authority with --force", path.display()))
+            CliError::usage(format!("{}: {e}; create a new CA with --force", path.display()))
         };
         let der = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|e| bad(&certificate_file, &e))?;
         let key = KeyPair::from_pem(&key).map_err(|e| bad(&key_file, &e))?;
         if public_key(&der).is_none_or(|public| public != key.public_key_raw()) {
-            return Err(bad(&key_file, &format!("is not the key of {}", certificate_file.display())));
+            return Err(bad(&key_file, &format!("the key does not match the certificate {}", certificate_file.display())));
         }
         let expiry = Expiry::of(&certificate_file, std::slice::from_ref(&der));
-        let expiry = expiry.ok_or_else(|| bad(&certificate_file, &"cannot be read"))?;
+        let expiry = expiry.ok_or_else(|| bad(&certificate_file, &"cannot parse the certificate"))?;
         let issuer = Issuer::from_ca_cert_der(&der, key).map_err(|e| bad(&certificate_file, &e))?;
         Ok(Some(Self { certificate: der, issuer, expiry }))
     }
 
-    /// Makes or renews `{name}.pem`, and says until when it is valid; a key that is there is kept, so that no moment exists with a new certificate
-    /// beside an old key.
+    /// Creates or renews `{name}.pem` and returns its expiry date as text.
+    ///
+    /// An existing key is kept, so that a new certificate is never paired with an old key, even briefly.
     fn sign(
         &self,
         name: &str,
@@ -351,7 +354,7 @@ impl Authority {
     ) -> Result<String, CliError> {
         if let Some(trouble) = self.expiry.trouble(now.timestamp()) {
             return Err(CliError::usage(format!(
-                "{trouble} (with --force in another directory), and tell all devices"
+                "{trouble} (to replace the CA, create one in another directory and give its ca.pem to all devices)"
             )));
         }
         let (certificate_file, key_file) =
@@ -367,10 +370,10 @@ impl Authority {
         {
             let file = file.display();
             return Err(CliError::usage(format!(
-                "{file} is there, and is not one that this authority made; move it away, or overwrite it with --force"
+                "{file} already exists and was not issued by this CA; move it away, or overwrite it with --force"
             )));
         }
-        // No certificate outlives its authority.
+        // A certificate must not outlive its CA.
         let days = place.days.min(self.expiry.days_left(now.timestamp()));
         valid(&mut params, now, days);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -385,7 +388,7 @@ impl Authority {
         Ok(format!("{} ({days} days)", (now + Duration::days(days)).format("%Y-%m-%d")))
     }
 
-    /// The key, if the pair is one that this authority signed.
+    /// Returns the key if it matches the certificate and this CA signed the certificate.
     fn made(&self, certificate: &str, key: &str) -> Option<KeyPair> {
         let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
         let key = KeyPair::from_pem(key).ok()?;
@@ -410,7 +413,7 @@ fn read(path: &Path) -> Result<Option<String>, CliError> {
 }
 
 fn failed_to_read(path: &Path, e: &io::Error) -> CliError {
-    CliError::usage(format!("{}: cannot be read: {e}", path.display()))
+    CliError::usage(format!("cannot read {}: {e}", path.display()))
 }
 
 fn write(path: &Path, pem: &str, mode: u32) -> Result<(), CliError> {
@@ -418,5 +421,5 @@ fn write(path: &Path, pem: &str, mode: u32) -> Result<(), CliError> {
 }
 
 fn failed(path: &Path, e: &io::Error) -> CliError {
-    CliError::temporary(format!("{}: cannot be written: {e}", path.display()))
+    CliError::temporary(format!("cannot write {}: {e}", path.display()))
 }

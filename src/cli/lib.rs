@@ -1,4 +1,4 @@
-//! The command line: what commands there are; one file each.
+//! The `tidegate` command line, with one module per command.
 
 mod access;
 mod audit;
@@ -6,6 +6,7 @@ mod check;
 mod cloud;
 mod command;
 mod config;
+mod deprecated;
 mod devices;
 mod doctor;
 mod here;
@@ -24,6 +25,7 @@ mod run;
 mod support;
 mod tail;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -31,57 +33,25 @@ use clap::{Args, FromArgMatches as _, Parser, Subcommand};
 
 use tidegate_config::{Env, Mode, Warning};
 
-/// Exit code: a wrong command line or configuration (sysexits.h's EX_USAGE).
+/// Exit code for an invalid command line or configuration (`EX_USAGE` in sysexits.h).
 pub const EXIT_USAGE: u8 = 64;
-/// Exit code: a defect of Tidegate or of its stored data (EX_SOFTWARE).
+/// Exit code for a bug in Tidegate or corrupt stored data (`EX_SOFTWARE`).
 pub const EXIT_INTERNAL: u8 = 70;
-/// Exit code: something outside failed; the same command may work later (EX_TEMPFAIL).
+/// Exit code for an external failure; the same command may succeed later (`EX_TEMPFAIL`).
 pub const EXIT_TEMPORARY: u8 = 75;
 
-const ABOUT: &str = "Takes device events, keeps them on disk until they have arrived, and delivers them to Apache Pulsar once and in order.";
+const ABOUT: &str = "Delivers device events to Apache Pulsar, once and in order";
 
+/// Description for the main manual page. `tidegate --help` shows only the overview of commands.
 const LONG_ABOUT: &str = "\
-Tidegate sits between devices and Apache Pulsar. On a gateway (`tidegate edge`) it takes events over HTTP, puts them \
-on disk before it answers, and delivers each of them to Pulsar once and in order, however often the link, the power or \
-the broker goes away. In the cloud (`tidegate cloud`) it stores what arrives, removes duplicates, and shows what is \
-missing.";
+Tidegate sits between devices and Apache Pulsar. On a gateway (`tidegate edge`), it accepts events over HTTP and MQTT, \
+stores them on disk before it responds, and delivers each one to Pulsar once and in order, despite link, power and \
+broker failures. In the cloud (`tidegate cloud`), it stores the events, removes duplicates, and reports missing ones.";
 
 const AFTER: &str = "\
-First steps, without a configuration file and without a broker:
-  tidegate edge &                     listens on 127.0.0.1:8800, buffers in ./tidegate-data
-  curl -i -H 'content-type: application/json' -d '{\"temperature\":21.5}' \\
-       http://127.0.0.1:8800/v1/devices/sensor-1/events
-  tidegate outbox status              what waits for a broker
-  tidegate doctor                     what is wrong, and what to do
-  tidegate command send sensor-1 reboot --wait 30s
+To get started, see \"tidegate edge --help\" and \"tidegate cloud --help\".
 
-With a Pulsar cluster (config/edge.toml and config/cloud.toml explain every key):
-  tidegate provision --config cloud.toml --dry-run    shows what it would make in Pulsar
-  tidegate provision --config cloud.toml
-  tidegate cloud --config cloud.toml &
-  tidegate edge --config edge.toml &
-  tidegate tail                       follows the events as they arrive
-  tidegate replay --help              reads them once more
-
-For devices on the network (tidegate keys server --help, tidegate devices --help tell more):
-  tidegate keys server --name gw.plant.example --ip 192.168.1.5 --dir tls
-  tidegate devices add press-7 --file devices.toml
-
-To push configuration to gateways (tidegate config --help):
-  tidegate keys signing anna.key      makes a key and shows what gateways need to trust it
-  tidegate config check press.toml --policy config/policy.rego
-  tidegate config sign press.toml --key anna.key --version 1 --out press.signed
-  tidegate config verify press.signed --config edge.toml
-  tidegate nodes                      who is there, and what each runs
-  tidegate config push press.signed --group plant-7 --wait
-  tidegate config history --node press-7
-
-To publish models to gateways (tidegate model --help):
-  tidegate model publish press-anomaly model.onnx --sign anna.key
-
-Every key of a [section] can be set by the environment: TIDEGATE_NODE_ID, TIDEGATE_UPLINK_TOKEN, …
-
-Exit codes: 0 clean, 64 command line or configuration, 70 internal, 75 temporary (try again).";
+Exit codes: 0 success; 64 invalid command line or configuration; 70 internal error; 75 temporary failure (try again).";
 
 #[derive(Parser)]
 #[command(name = "tidegate", version, about = ABOUT, long_about = LONG_ABOUT, after_long_help = AFTER)]
@@ -90,77 +60,82 @@ struct Cli {
     command: Command,
 }
 
+// The first paragraph of each doc comment appears in `tidegate --help` and has at most eight words. A new command also
+// needs a place in the `GROUPS` table of the help module.
 #[derive(Subcommand)]
 enum Command {
-    /// Run on a gateway: take events, keep them, deliver them to Pulsar
+    /// Accept device events and deliver them to Pulsar
     #[cfg(feature = "edge")]
+    #[command(after_long_help = run::AFTER_EDGE)]
     Edge(EdgeArgs),
-    /// Run in the cloud: consume, remove duplicates, store, audit, stream
+    /// Store, audit and stream the events from Pulsar
     #[cfg(feature = "cloud")]
+    #[command(after_long_help = run::AFTER_CLOUD)]
     Cloud(ConfigArgs),
-    /// Check a configuration file: every mistake at once, with its line
+    /// Validate a configuration file and list all errors
     Check(CheckArgs),
-    /// Say what is wrong with this gateway or cloud process, why it matters, and what to do
+    /// Diagnose this gateway or cloud, and suggest fixes
     Doctor(doctor::DoctorArgs),
-    /// Write one file with all that somebody needs to help, and without secrets
+    /// Collect diagnostics into one archive, without secrets
     SupportBundle(support::SupportArgs),
-    /// Documents that are pushed to gateways: check, compare, sign, verify, push, roll back
+    /// Sign, push and roll back gateway configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Models: sign, publish, list
+    /// Publish models and roll them out to gateways
     #[command(subcommand)]
     Model(model::ModelCommand),
-    /// Roll-outs: list, show, pause, resume, abort, approve
+    /// Show, pause, resume, approve or abort rollouts
     #[command(subcommand)]
     Rollout(rollout::RolloutCommand),
-    /// List the gateways: who is there, what each runs and is to run
+    /// List the gateways and what each one runs
     #[command(after_long_help = nodes::AFTER)]
     Nodes(nodes::NodesArgs),
-    /// Say whether everything that gateways accepted has arrived, was reported lost, or is missing
+    /// Check that no acknowledged event is missing
     #[command(after_long_help = audit::AFTER)]
     Audit(audit::AuditArgs),
-    /// List who gave which order to the cloud, and what it came to
+    /// Show who changed what in the cloud
     #[command(after_long_help = orders::AFTER)]
-    Orders(orders::OrdersArgs),
-    /// Make Pulsar ready: tenant, namespaces, topics, retention, subscription, replication
+    OperatorLog(orders::OrdersArgs),
+    /// Create the tenant, namespaces and topics in Pulsar
+    #[command(after_long_help = provision::AFTER)]
     Provision(provision::ProvisionArgs),
-    /// Say what a gateway's credential may do in Pulsar
+    /// Grant or revoke a gateway's permissions in Pulsar
     #[command(subcommand)]
     Access(access::AccessCommand),
-    /// Look into a gateway's buffer on disk
+    /// Inspect, export or import a gateway's buffered events
     #[command(subcommand)]
     Outbox(outbox::OutboxCommand),
-    /// Say who may come in: devices and their tokens, passwords, certificates
+    /// Manage devices and their credentials
     #[command(subcommand)]
     Devices(devices::DevicesCommand),
-    /// Make keys and certificates: for TLS a private authority, this gateway's, devices'; keys that sign what is pushed
+    /// Create TLS certificates, signing keys and encryption keys
     #[command(subcommand)]
     Keys(keys::KeysCommand),
-    /// Send commands to devices, see and cancel those that wait
+    /// Send, list or cancel commands for devices
     #[command(subcommand, name = "command")]
     ToDevice(command::Action),
-    /// Follow events live, as the cloud mode receives them
+    /// Follow events as they arrive in the cloud
+    #[command(after_long_help = tail::AFTER)]
     Tail(tail::TailArgs),
-    /// Read events once more that Pulsar still holds: print, count or copy them
+    /// Print, count or copy events that Pulsar retains
     #[command(subcommand)]
     Replay(replay::ReplayCommand),
-    /// Print what makes a shell complete the words of this command
+    /// Print a shell completion script
     Completions(pages::CompletionsArgs),
-    /// Print or write manual pages
+    /// Print or install the manual pages
     Man(pages::ManArgs),
 }
 
-/// What to check.
 #[derive(Args, Clone, Debug)]
 struct CheckArgs {
-    /// The file; without one, the defaults and TIDEGATE_* variables. Variables of the service are read from the file beside it
-    /// (edge.env, cloud.env)
+    /// Configuration file, checked with the variables in edge.env or cloud.env next to it [default: the built-in
+    /// defaults and TIDEGATE_* variables]
     #[arg(env = "TIDEGATE_CONFIG")]
     file: Option<PathBuf>,
-    /// It is an edge's file, if its sections do not tell
+    /// Treat the file as an edge configuration if its sections are ambiguous
     #[arg(long, conflicts_with = "cloud")]
     edge: bool,
-    /// It is a cloud process' file, if its sections do not tell
+    /// Treat the file as a cloud configuration if its sections are ambiguous
     #[arg(long)]
     cloud: bool,
 }
@@ -175,63 +150,63 @@ impl CheckArgs {
     }
 }
 
-/// How an edge runs.
 #[cfg(feature = "edge")]
 #[derive(Args, Clone, Debug)]
 pub struct EdgeArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Run with the gateway's own file alone, this time: what was pushed does not count, and nothing pushed is taken
+    /// Use only the local configuration for this run: ignore pushed documents and accept no new ones
     #[arg(long)]
-    local: bool,
+    ignore_pushed: bool,
 }
 
-/// Where the configuration is.
 #[derive(Args, Clone, Debug)]
 pub struct ConfigArgs {
-    /// Configuration file; without one, defaults and TIDEGATE_* variables apply
+    /// Configuration file; without one, the defaults and TIDEGATE_* variables apply
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     pub config: Option<PathBuf>,
 }
 
-/// Why a command failed: a sentence for the operator and the exit code.
+/// A failed command: a message for the operator and the exit code.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct CliError {
-    /// One of the `EXIT_…` codes.
+    /// One of the `EXIT_…` constants.
     pub code: u8,
-    /// Names the thing, the reason and the way out.
+    /// Says what failed, why, and how to fix it.
     pub message: String,
 }
 
 impl CliError {
-    /// The command line or the configuration is wrong.
     pub fn usage(message: impl ToString) -> Self {
         Self { code: EXIT_USAGE, message: message.to_string() }
     }
 
-    /// Tidegate or its stored data is wrong.
     pub fn internal(message: impl ToString) -> Self {
         Self { code: EXIT_INTERNAL, message: message.to_string() }
     }
 
-    /// Something outside is wrong; trying again may help.
+    /// Creates an error for an external failure that a retry may resolve.
     pub fn temporary(message: impl ToString) -> Self {
         Self { code: EXIT_TEMPORARY, message: message.to_string() }
     }
 }
 
-/// Runs the command line of this process.
+/// Parses the process's arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    // One TLS stack; a second installation in the same process (tests) is harmless.
+    // Use ring for all TLS. Installing it twice in one process, as tests do, is harmless.
     let _ = rustls::crypto::ring::default_provider().install_default();
+    let mut arguments: Vec<OsString> = std::env::args_os().collect();
+    for warning in deprecated::rewrite(&mut arguments) {
+        eprintln!("tidegate: warning: {warning}");
+    }
     let parsed = without_empty_variables(pages::command())
-        .try_get_matches()
+        .try_get_matches_from(arguments)
         .and_then(|mut found| Cli::from_arg_matches_mut(&mut found));
     let cli = match parsed {
         Ok(cli) => cli,
         Err(e) => {
-            // --help and --version are "errors" of clap with exit code 0.
+            // clap reports --help and --version as errors, but they must exit with 0.
             let code = if e.use_stderr() { EXIT_USAGE } else { 0 };
             let _ = e.print();
             return ExitCode::from(code);
@@ -250,7 +225,7 @@ pub fn main() -> ExitCode {
         Command::Rollout(command) => rollout::run(&command).map(|out| print(&out)),
         Command::Nodes(args) => nodes::run(&args).map(|out| print(&out)),
         Command::Audit(args) => audit::run(&args),
-        Command::Orders(args) => orders::run(&args).map(|out| print(&out)),
+        Command::OperatorLog(args) => orders::run(&args).map(|out| print(&out)),
         Command::Provision(args) => run::provision(&args),
         Command::Access(command) => access::run(&command),
         Command::Outbox(command) => outbox::run(&command),
@@ -274,17 +249,18 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// An empty variable counts as not set, as it does for the configuration: that is what `${CLOUD:-}` in a compose file gives.
+/// Treats empty environment variables as unset, as the configuration does. `${CLOUD:-}` in a Compose file yields an
+/// empty one.
 fn without_empty_variables(command: clap::Command) -> clap::Command {
     let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
     let command = command.mut_args(|arg| if is_empty(&arg) { arg.env(None::<&'static str>) } else { arg });
     command.mut_subcommands(without_empty_variables)
 }
 
-/// Without the file of its variables.
-const SERVICE_UNKNOWN: &str = "what the service has from there is missing here: run this with sudo";
+/// End of the warning that is printed when the service's environment file cannot be read.
+const SERVICE_UNKNOWN: &str = "run this command with sudo to include the service's environment variables";
 
-/// The variables that count for `config` in a command beside its service: this process's, and then the service's own.
+/// Returns this process's environment variables, supplemented by those of the service that runs with `config`.
 fn service_env(config: Option<&Path>) -> Env {
     let mut env = Env::of_process();
     if let Some(Err(e)) = config.map(|config| env.add_service_of(config)) {
@@ -293,16 +269,90 @@ fn service_env(config: Option<&Path>) -> Env {
     env
 }
 
-/// Writes to standard output.
 fn print(out: &str) {
     use std::io::Write as _;
-    // Whoever closed the pipe does not want to read on.
+    // Ignore a closed pipe (`| head`).
     let _ = std::io::stdout().write_all(out.as_bytes());
 }
 
-/// Says what the configuration asks for and this version does not do.
+/// Prints configuration warnings to stderr.
 fn print_warnings(warnings: &[Warning]) {
     for warning in warnings {
         eprintln!("tidegate: warning: {warning}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Commands that contact a running process but also need its files, so they work only on its machine.
+    const ON_THIS_MACHINE: [&str; 3] = ["doctor", "support-bundle", "model rollback"];
+
+    /// Commands that never contact a running edge or cloud. An entry also covers its subcommands.
+    const STANDALONE: &[&str] = &[
+        "edge",
+        "cloud",
+        "check",
+        "provision",
+        "access",
+        "devices",
+        "keys",
+        "completions",
+        "man",
+        "config check",
+        "config diff",
+        "config sign",
+        "config verify",
+        "model manifest",
+        "model status",
+        "outbox verify",
+        "outbox peek",
+        "outbox export",
+        "outbox import",
+        "outbox dead-letters",
+    ];
+
+    /// Returns every runnable command below `parent`, with its path.
+    fn leaves(parent: &clap::Command, prefix: &str) -> Vec<(String, clap::Command)> {
+        let mut found = Vec::new();
+        for command in parent.get_subcommands() {
+            let path = format!("{prefix}{}", command.get_name());
+            if command.has_subcommands() {
+                found.extend(leaves(command, &format!("{path} ")));
+            } else {
+                found.push((path, command.clone()));
+            }
+        }
+        found
+    }
+
+    fn option<'a>(command: &'a clap::Command, long: &str) -> Option<&'a clap::Arg> {
+        command.get_arguments().find(|arg| arg.get_long() == Some(long))
+    }
+
+    #[test]
+    fn every_client_command_accepts_a_configuration_file_or_a_url() {
+        let mut clients = 0;
+        for (path, command) in leaves(&pages::command(), "") {
+            if STANDALONE.iter().any(|name| path == *name || path.starts_with(&format!("{name} "))) {
+                continue;
+            }
+            let config = option(&command, "config").unwrap_or_else(|| panic!("{path} has no --config"));
+            assert_eq!(config.get_short(), Some('c'), "{path}");
+            assert_eq!(config.get_env().and_then(|name| name.to_str()), Some("TIDEGATE_CONFIG"), "{path}");
+            if ON_THIS_MACHINE.contains(&path.as_str()) {
+                continue;
+            }
+            let urls: Vec<&clap::Arg> = ["cloud", "url"].into_iter().filter_map(|long| option(&command, long)).collect();
+            assert!(!urls.is_empty(), "{path} has neither --cloud nor --url");
+            for url in urls {
+                let is_optional = !url.is_required_set() && url.get_default_values().is_empty();
+                assert!(is_optional, "{path}: a required or default URL would override --config");
+            }
+            assert!(option(&command, "token-file").is_some(), "{path} has no --token-file");
+            clients += 1;
+        }
+        assert!(clients > 30, "found only {clients} client commands");
     }
 }

@@ -1,5 +1,4 @@
-//! The gateway or cloud process on this machine, as its configuration describes it: where it answers, and the local token that it
-//! takes changes with.
+//! Finds the address and the local token of the gateway or cloud process on this machine, from its configuration.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -8,24 +7,25 @@ use ureq::http::Uri;
 
 use super::CliError;
 use super::doctor::Subject;
-use super::pushed::in_effect;
+use super::pushed;
 use tidegate_common::security::local_token::{self, FILE};
 use tidegate_config::Mode;
 use tidegate_config::mode::Loaded;
 
-/// What to do when the token cannot be had.
-const REMEDY: &str = "run this command with sudo or as the service's user, name that process's configuration with --config, or a token with --token-file";
+/// Advice appended to errors about an unavailable local token.
+const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with --config, or pass a \
+     token with --token-file";
 
-/// A process on this machine.
+/// Address and token location of a gateway or cloud process on this machine.
 struct LocalProcess {
     url: String,
     port: u16,
-    /// Where its token is; `None`: it knows operators, and takes theirs.
+    /// Directory of the local token, or `None` if the process uses operator credentials instead.
     token_dir: Option<PathBuf>,
 }
 
 impl LocalProcess {
-    /// That of the configuration `file`, or else of the installed one. The error has no remedy.
+    /// Reads the configuration `file`, or else the installed one. The caller adds the remedy to the error.
     fn of(file: Option<&Path>, mode: Mode) -> Result<Self, String> {
         let (loaded, _) = Subject::of(file, Some(mode)).load().map_err(|errors| match errors.problems() {
             [first, ..] => first.to_string(),
@@ -34,8 +34,8 @@ impl LocalProcess {
         Ok(match loaded {
             Loaded::Edge(own) => {
                 let (http, data_dir) = (&own.alone().http, &own.alone().node.data_dir);
-                // A pushed document may say who comes in.
-                let names_operators = in_effect(&own).config.identity.mode.is_some();
+                // A pushed document may turn on authentication.
+                let names_operators = pushed::in_effect(&own).config.identity.mode.is_some();
                 Self::at("http", http.listen, (!names_operators).then_some(data_dir))
             }
             Loaded::Cloud(config) => {
@@ -57,7 +57,8 @@ impl LocalProcess {
     }
 }
 
-/// The URL that a command connects to: the given one, or that of the given configuration, or that of the installed one.
+/// Returns the URL to connect to: `given`, or else the address in `config`, or else that in the installed
+/// configuration.
 pub fn url(given: Option<&str>, config: Option<&Path>, mode: Mode) -> Result<String, CliError> {
     let url = match (given, config) {
         (Some(url), _) => url.to_owned(),
@@ -77,25 +78,26 @@ fn default_url(mode: Mode) -> &'static str {
     }
 }
 
-/// The local token for `url`. `Ok(None)`: it is another machine's, or that process takes none. The error says why there is no token,
-/// and what to do, for the case that the process asks for one.
+/// Returns the local token for `url`, or `None` if the URL is remote or the process does not use a local token.
+///
+/// The error explains why the token is unavailable. Callers show it only if the process requires a token.
 pub fn token(url: &str, config: Option<&Path>, mode: Mode) -> Result<Option<String>, String> {
     let Some(port) = local_port(url) else { return Ok(None) };
     let process = LocalProcess::of(config, mode).map_err(|why| format!("{why}; {REMEDY}"))?;
     let Some(dir) = process.token_dir else { return Ok(None) };
-    // Another process may be at the other end of a tunnel, and must not learn this one's token.
+    // A different port may be a tunnel to another process, which must not receive this token.
     if process.port != port {
         return Err(format!("the local token belongs to the process at {}, not to {url}; {REMEDY}", process.url));
     }
     let file = dir.join(FILE);
     match local_token::read(&dir) {
         Ok(Some(token)) => Ok(Some(token)),
-        Ok(None) => Err(format!("there is no token in {}; {REMEDY}", file.display())),
+        Ok(None) => Err(format!("no local token found in {}; {REMEDY}", file.display())),
         Err(e) => Err(format!("cannot read {}: {e}; {REMEDY}", file.display())),
     }
 }
 
-/// The port of a URL that leads to this machine.
+/// Returns the port of `url` if its host is a loopback address or `localhost`.
 fn local_port(url: &str) -> Option<u16> {
     let url: Uri = url.parse().ok()?;
     let host = url.host()?.trim_matches(['[', ']']);
@@ -121,7 +123,7 @@ mod tests {
         };
         let of = |url: &str| token(url, Some(&file), Mode::Edge);
         write("");
-        assert!(of("http://127.0.0.1:8811").unwrap_err().contains("there is no token in"));
+        assert!(of("http://127.0.0.1:8811").unwrap_err().contains("no local token found in"));
         LocalToken::load(&data_dir);
         let token = local_token::read(&data_dir).unwrap();
         assert!(token.is_some());

@@ -1,4 +1,4 @@
-//! `tidegate model`: models, from a file to the catalogue from which gateways get them.
+//! `tidegate model`: signs models, publishes them to the catalog, and rolls them out to gateways.
 
 mod assign;
 mod here;
@@ -13,40 +13,39 @@ use super::CliError;
 use tidegate_fleet::manifest::Name;
 
 const AFTER: &str = "\
-A model is signed by who made it, with a key that gateways trust (downlink.artefact_keys) and the cloud as well
-(control.artefact_keys): neither the cloud nor anybody on the way can make one up or change it.
+The author of a model signs it with a key that both the gateways (downlink.artifact_keys) and the cloud
+(control.artifact_keys) trust. Neither the cloud nor anyone in between can forge or modify a model.
 
-  tidegate keys signing anna.key --role artefact
+  tidegate keys signing anna.key --role artifact
   tidegate model publish press-anomaly model.onnx --version 7 --sign anna.key
   tidegate model show press-anomaly
-  tidegate model assign press-anomaly --version 7 --node press-7       at once, to try it
-  tidegate model rollout press-anomaly 7 --group plant-7 --wait        in waves, to many
+  tidegate model assign press-anomaly --version 7 --node press-7       immediately, as a test
+  tidegate model rollout press-anomaly 7 --group plant-7 --wait        in waves, to a group
 
-docs/models.md tells how a training pipeline publishes, in Python.";
+docs/models.md shows how to publish from a Python training pipeline.";
 
-/// Commands on models.
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum ModelCommand {
-    /// Sign a model: make the manifest that says which bytes a version is
+    /// Create a signed manifest with the size and hash of a model version
     #[command(after_long_help = manifest::AFTER)]
     Manifest(manifest::Args),
-    /// Publish a version: sign it, and send it to the cloud, which cuts it and makes it ready for gateways
+    /// Sign a model version and upload it to the cloud, so that gateways can fetch it
     #[command(after_long_help = publish::AFTER)]
     Publish(publish::Args),
-    /// Say which gateways have which version, at once
+    /// Assign a model version to gateways immediately, without waves
     #[command(after_long_help = assign::AFTER)]
     Assign(assign::Args),
-    /// Bring a version to gateways in waves, and take it back where it is not well
+    /// Roll out a model version in waves, and revert it if it fails
     #[command(after_long_help = rollout::AFTER)]
     Rollout(Box<rollout::Args>),
-    /// List the models of the catalogue, with the newest version of each
+    /// List the models in the catalog with their latest versions
     List(list::ListArgs),
-    /// Show the versions of a model: who published them, when, from what
+    /// Show the versions of a model with their publisher, date and parent version
     Show(list::ShowArgs),
-    /// On a gateway: which versions it has and uses, and what it fetches
+    /// On a gateway: show the stored, active and downloading model versions
     Status(here::StatusArgs),
-    /// On a gateway: go back to the version before, at once and without the network
+    /// On a gateway: switch back to the previous version immediately, even offline
     #[command(after_long_help = here::AFTER)]
     Rollback(here::RollbackArgs),
 }
@@ -68,7 +67,8 @@ pub fn run(command: &ModelCommand) -> Result<(), CliError> {
 
 fn name(text: &str) -> Result<Name, String> {
     let wrong = || {
-        "a model's name has 1 to 64 lower-case letters, digits or -, such as press-anomaly, with no - at either end"
+        "a model name consists of 1 to 64 lowercase letters, digits or hyphens, with no hyphen at either end, such \
+         as press-anomaly"
             .to_owned()
     };
     Name::parse(text).ok_or_else(wrong)

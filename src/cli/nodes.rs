@@ -1,4 +1,4 @@
-//! `tidegate nodes`: the gateways, as they told the cloud of themselves.
+//! `tidegate nodes`: lists the gateways with the state that they last reported to the cloud.
 
 use clap::Args;
 use serde_json::Value;
@@ -12,35 +12,35 @@ pub const AFTER: &str = "\
   tidegate nodes press-7 --json
   tidegate nodes press-7 --reset-key
 
-STATE is \"ok\" when the gateway runs what it is to run, models included. \"own file\" is a gateway's own configuration, without any document.
+STATE is \"ok\" when the gateway runs its assigned document and models. \"local\" means the local configuration without a
+pushed document.
 
-Exit codes: 0; 64 there is no such gateway; 75 the cloud cannot be reached.";
+Exit codes: 0 success; 64 unknown gateway; 75 the cloud is unreachable.";
 
-/// Which gateways.
 #[derive(Args, Clone, Debug)]
 pub struct NodesArgs {
-    /// Only this one
+    /// Show only this gateway
     #[arg(conflicts_with = "group")]
     node: Option<String>,
-    /// Only those of this group (node.groups)
+    /// Show only the gateways in this group (node.groups)
     #[arg(long)]
     group: Option<String>,
-    /// Its disk was replaced: believe the key with which it signs its reports now
+    /// Forget the gateway's report signing key and trust the next one, for example after a disk replacement
     #[arg(long, requires = "node")]
     reset_key: bool,
-    /// Print JSON, one line each
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// Runs it; gives what is to be printed.
+/// Runs the command and returns its output.
 pub fn run(args: &NodesArgs) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     if let (Some(node), true) = (&args.node, args.reset_key) {
         cloud.delete(&format!("/v1/nodes/{}/key", encode(node)))?;
-        return Ok(format!("{node}: the next key that speaks for it is its own\n"));
+        return Ok(format!("reset the key of {node}; the next key that signs its reports will be trusted\n"));
     }
     let nodes = match &args.node {
         Some(node) => vec![cloud.get(&format!("/v1/nodes/{}", encode(node)))?],
@@ -54,7 +54,7 @@ pub fn run(args: &NodesArgs) -> Result<String, CliError> {
     }
     if nodes.is_empty() {
         return Ok(
-            "no gateway was heard; gateways report when their [uplink] leads to this cloud's Pulsar\n".to_owned()
+            "no gateway has reported yet; check that their [uplink] points to this cloud's Pulsar cluster\n".to_owned()
         );
     }
     let row = |node: &Value| {
@@ -63,16 +63,16 @@ pub fn run(args: &NodesArgs) -> Result<String, CliError> {
         let groups: Vec<&str> = groups.iter().filter_map(Value::as_str).collect();
         let is_to_run = if node["assignment"].is_null() { "-".to_owned() } else { named(&node["assignment"]) };
         let runs = if node["committed"].is_null() { "-".to_owned() } else { named(&node["committed"]) };
-        vec![word("node"), groups.join(","), word("software"), ago(&node["heard_at"]), runs, is_to_run, state(node)]
+        vec![word("node"), groups.join(","), word("software"), ago(&node["last_seen_at"]), runs, is_to_run, state(node)]
     };
-    let head = ["NODE", "GROUPS", "SOFTWARE", "HEARD", "RUNS", "IS TO RUN", "STATE"];
+    let head = ["NODE", "GROUPS", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
     Ok(table(&head, &nodes.iter().map(row).collect::<Vec<_>>()))
 }
 
-/// Of its models, those that are assigned and not used, with the reason.
+/// Describes each assigned model that the gateway rejected or reverted, with the reason.
 fn models(models: &Value) -> impl Iterator<Item = String> {
     let list = |key: &str| models[key].as_array().map(Vec::as_slice).unwrap_or_default();
-    let (assigned, told) = (list("assigned"), list("told"));
+    let (assigned, told) = (list("assigned"), list("reported"));
     told.iter().filter_map(|told| {
         let outcome = told["outcome"].as_str().filter(|outcome| matches!(*outcome, "refused" | "reverted"))?;
         assigned.iter().find(|model| model["name"] == told["name"] && model["version"] == told["version"])?;
@@ -81,19 +81,19 @@ fn models(models: &Value) -> impl Iterator<Item = String> {
     })
 }
 
-/// What there is to say of a gateway in a few words.
+/// Summarizes a gateway's state for the STATE column.
 pub fn state(node: &Value) -> String {
     let assigned = &node["assignment"];
     let (number, decided) = (assigned["number"].as_u64(), &node["decided"]);
     let mut parts = Vec::new();
-    if let Some(key) = node["stranger"]["key"].as_str() {
-        parts.push(format!("key {key} speaks for it too and is not believed (was its disk replaced? --reset-key)"));
+    if let Some(key) = node["key_conflict"]["key"].as_str() {
+        parts.push(format!("untrusted key {key} also signs its reports (use --reset-key if its disk was replaced)"));
     }
-    if node["twin"] == true {
-        parts.push("another gateway has its identity (a copied disk?)".to_owned());
+    if node["duplicate_identity"] == true {
+        parts.push("duplicate identity (was its disk cloned?)".to_owned());
     }
     if node["present"] != true {
-        parts.push(if node["left"] == true { "stopped".to_owned() } else { "away".to_owned() });
+        parts.push(if node["stopped"] == true { "stopped".to_owned() } else { "offline".to_owned() });
     }
     if !assigned.is_null() && decided["number"].as_u64() == number && decided["outcome"] != "committed" {
         let word = |key: &str| decided[key].as_str().unwrap_or_default();
@@ -103,18 +103,18 @@ pub fn state(node: &Value) -> String {
         let refused = node["refused"]["reason"].as_str().filter(|_| !is_tried);
         parts.push(match (is_tried, refused) {
             (true, _) => "on trial".to_owned(),
-            (false, Some(why)) => format!("not yet; it refused a message: {why}"),
-            (false, None) => "not yet".to_owned(),
+            (false, Some(why)) => format!("pending (rejected a message: {why})"),
+            (false, None) => "pending".to_owned(),
         });
     }
     parts.extend(models(&node["models"]));
-    // What it says of itself, so it may be forged: the cloud's status and roll-outs tell the way out.
+    // The gateway reports this itself, so it may be forged. The cloud's status and rollouts explain the remedy.
     if let Some(how) = node["ahead"].as_str() {
         let taken = &node["accepted"];
         let epoch = taken["epoch"].as_u64().map(|epoch| format!(" of epoch {epoch}")).unwrap_or_default();
         let taken = taken["number"].as_u64().map(|n| format!(" {n}{epoch}")).unwrap_or_default();
-        let way_out = if how == "log" { "tidegate rollout raise --help" } else { "tidegate config keyring --help" };
-        parts.push(format!("has taken assignment{taken}, which this cloud never gave: {way_out}"));
+        let way_out = if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate config keyring --help" };
+        parts.push(format!("accepted assignment{taken}, which this cloud never issued (see {way_out})"));
     }
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
 }
@@ -128,7 +128,7 @@ mod tests {
         let node = |assigned: u64| {
             json!({"present": true, "assignment": null, "models": {
                 "assigned": [{"name": "anomaly", "version": assigned}],
-                "told": [{"name": "anomaly", "version": 4, "outcome": "refused", "reason": "too-large: 9 MB"}],
+                "reported": [{"name": "anomaly", "version": 4, "outcome": "refused", "reason": "too-large: 9 MB"}],
             }})
         };
         assert_eq!(super::state(&node(4)), "model anomaly 4 refused: too-large: 9 MB");

@@ -1,4 +1,4 @@
-//! `tidegate orders`: who gave which order to the cloud, and what it came to.
+//! `tidegate operator-log`: shows who changed what in the cloud, and the result.
 
 use clap::Args;
 use serde_json::Value;
@@ -7,42 +7,42 @@ use super::CliError;
 use super::cloud::{CloudArgs, table};
 
 pub const AFTER: &str = "\
-  tidegate orders
-  tidegate orders --limit 1000 --json | grep anna
+  tidegate operator-log
+  tidegate operator-log --limit 1000 --json | grep anna
 
-Everything that changes something: configuration, roll-outs, models, commands, replays, gateways taken out. Names with \"(unverified)\"
-are what the client said; with control.operators_file in cloud.toml the cloud knows who it was.
+The log records every request that changes something: configuration, rollouts, models, commands, replays and removed
+gateways. Names marked \"(unverified)\" were supplied by the client; set control.operators_file in cloud.toml to
+authenticate operators.
 
-Exit codes: 0; 75 the cloud cannot be reached.";
+Exit codes: 0 success; 75 the cloud is unreachable.";
 
-/// How many.
 #[derive(Args, Clone, Debug)]
 pub struct OrdersArgs {
-    /// The newest of them, at most 1000
+    /// Number of most recent entries to show, at most 1000
     #[arg(long, default_value_t = 100)]
     limit: u32,
-    /// Print JSON, one line each
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// Runs it; gives what is to be printed.
+/// Runs the command and returns its output.
 pub fn run(args: &OrdersArgs) -> Result<String, CliError> {
-    let mut answer = args.at.client()?.get(&format!("/v1/orders?limit={}", args.limit))?;
+    let mut answer = args.at.client()?.get(&format!("/v1/operator-log?limit={}", args.limit))?;
     let Value::Array(orders) = answer["items"].take() else {
-        return Err(CliError::internal("what answers is no Tidegate cloud, or one of another version"));
+        return Err(CliError::internal("unexpected response: the server is not a Tidegate cloud, or runs another version"));
     };
     if args.json {
         return Ok(orders.iter().map(|order| format!("{order}\n")).collect());
     }
     if orders.is_empty() {
-        return Ok("no order was given yet\n".to_owned());
+        return Ok("the operator log is empty\n".to_owned());
     }
     let row = |order: &Value| {
         let word = |key: &str| order[key].as_str().unwrap_or("-").to_owned();
         vec![word("at"), word("by"), word("from"), order["status"].to_string(), word("order"), word("what")]
     };
-    Ok(table(&["AT", "BY", "FROM", "RESULT", "ORDER", "WHAT"], &orders.iter().map(row).collect::<Vec<_>>()))
+    Ok(table(&["TIME", "BY", "FROM", "RESULT", "REQUEST", "DETAILS"], &orders.iter().map(row).collect::<Vec<_>>()))
 }

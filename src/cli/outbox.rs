@@ -1,4 +1,4 @@
-//! `tidegate outbox`: what waits on disk, on a running gateway or a stopped one.
+//! `tidegate outbox`: inspects the events on the disk of a running or stopped gateway.
 
 mod dead;
 mod import;
@@ -11,47 +11,48 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use super::cloud::http_url;
+use super::command::gateway_status;
 use super::{CliError, ConfigArgs, here, print, print_warnings, service_env};
 use tidegate_config::EdgeConfig;
 use tidegate_storage::outbox::{Codec, Inspection, LaneStatus, Stopped, inspect};
 
-/// The lane that an exported event was in: an extension attribute (CloudEvents 1.0).
+/// CloudEvents 1.0 extension attribute that records the lane of an exported event.
 const LANE_ATTRIBUTE: &str = "tglane";
 
-/// Commands on the buffer.
 #[derive(Subcommand, Clone, Debug)]
 pub enum OutboxCommand {
-    /// Show each lane: what is on disk, what is confirmed, what waits
+    /// Show the stored, confirmed and waiting events of each lane
     Status(StatusArgs),
-    /// Read everything on a stopped gateway's disk, and say what is damaged
+    /// Check a stopped gateway's outbox for corruption
     #[command(after_long_help = verify::AFTER)]
     Verify(verify::VerifyArgs),
-    /// Show events of a stopped gateway
+    /// Show the events in a stopped gateway's outbox
     #[command(after_long_help = peek::AFTER_PEEK)]
     Peek(peek::PeekArgs),
-    /// Write what waits on a stopped gateway to standard output, to be imported elsewhere
+    /// Write a stopped gateway's backlog to standard output, for import elsewhere
     #[command(after_long_help = peek::AFTER_EXPORT)]
     Export(peek::ExportArgs),
-    /// Put events that were exported into a stopped gateway's lanes
+    /// Import exported events into a stopped gateway's lanes
     #[command(after_long_help = import::AFTER)]
     Import(import::ImportArgs),
-    /// Events that Pulsar refused for themselves: list, show, send again, drop
+    /// List, show, retry or drop events that Pulsar permanently rejected
     #[command(subcommand)]
-    Dead(dead::DeadCommand),
+    DeadLetters(dead::DeadCommand),
 }
 
-/// Whose buffer.
+/// Options that locate a gateway's outbox.
 #[derive(Args, Clone, Debug)]
 pub struct PlaceArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// The data directory, instead of the configuration's
+    /// Data directory of the gateway [default: node.data_dir of the configuration]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
 
 impl PlaceArgs {
-    /// The gateway's configuration, with the data directory that is meant.
+    /// Loads the gateway's configuration and applies `--data-dir` to it.
     fn config(&self) -> Result<EdgeConfig, CliError> {
         let file = self.config.config.as_deref();
         let (mut config, warnings) = EdgeConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
@@ -62,7 +63,7 @@ impl PlaceArgs {
         Ok(config)
     }
 
-    /// The buffer, which no process uses as long as this one reads.
+    /// Opens the outbox of a stopped gateway. No other process can use the outbox while it is open.
     fn stopped(&self) -> Result<(EdgeConfig, Stopped), CliError> {
         let config = self.config()?;
         let codec = Codec::new(&config.outbox).map_err(CliError::usage)?;
@@ -74,15 +75,20 @@ impl PlaceArgs {
 
 fn no_outbox(dir: &Path) -> CliError {
     let dir = dir.display();
-    CliError::usage(format!("there is no outbox in {dir}; give --config or --data-dir with what the gateway runs with"))
+    CliError::usage(format!("no outbox found in {dir}; pass the gateway's --config or --data-dir"))
 }
 
-/// How to print.
 #[derive(Args, Clone, Debug)]
 pub struct StatusArgs {
     #[command(flatten)]
     place: PlaceArgs,
-    /// Print JSON
+    /// URL of a running gateway to query [default: read the disk, or query the address in the configuration]
+    #[arg(long, value_name = "URL", value_parser = http_url, conflicts_with = "data_dir")]
+    url: Option<String>,
+    /// With --url: file with an operator's token
+    #[arg(long, value_name = "FILE", requires = "url")]
+    token_file: Option<PathBuf>,
+    /// Print the status as JSON
     #[arg(long)]
     json: bool,
 }
@@ -94,14 +100,26 @@ pub fn run(command: &OutboxCommand) -> Result<(), CliError> {
         OutboxCommand::Peek(args) => return peek::peek(args),
         OutboxCommand::Export(args) => return peek::export(args),
         OutboxCommand::Import(args) => return import::run(args),
-        OutboxCommand::Dead(command) => return dead::run(command),
+        OutboxCommand::DeadLetters(command) => return dead::run(command),
     };
-    let status = look(&args.place.config()?, args.place.data_dir.as_deref())?;
+    let status = match &args.url {
+        Some(url) => remote_status(url, args)?,
+        None => look(&args.place.config()?, args.place.data_dir.as_deref())?,
+    };
     print(&if args.json { format!("{status:#}\n") } else { table(&status) });
     Ok(())
 }
 
-/// What `tidegate outbox status` prints for this configuration, or why it prints nothing.
+fn remote_status(url: &str, args: &StatusArgs) -> Result<Value, CliError> {
+    let mut status = gateway_status(url.to_owned(), args.place.config.config.clone(), args.token_file.clone())?;
+    if !status["incarnation"].is_string() {
+        return Err(CliError::usage(format!("the server at {url} is not a Tidegate gateway; check --url")));
+    }
+    status["running"] = json!(true);
+    Ok(status)
+}
+
+/// Returns the output of `tidegate outbox status` for `config`, or the error message.
 pub fn shown(config: &EdgeConfig) -> String {
     look(config, None).map_or_else(|e| format!("{e}\n"), |status| table(&status))
 }
@@ -110,13 +128,13 @@ fn look(config: &EdgeConfig, data_dir: Option<&Path>) -> Result<Value, CliError>
     let dir = data_dir.unwrap_or(&config.node.data_dir);
     if matches!(dir.try_exists(), Ok(false)) {
         let dir = dir.display();
-        let way_out = "an edge makes it when it first runs; give the right one with --data-dir or --config";
-        return Err(CliError::usage(format!("there is no data directory {dir}: {way_out}")));
+        let way_out = "an edge creates it on its first start, so check --data-dir or --config";
+        return Err(CliError::usage(format!("the data directory {dir} does not exist; {way_out}")));
     }
     match inspect(dir) {
         Ok(Inspection { incarnation: None, .. }) => Err(no_outbox(dir)),
         Ok(found) => Ok(stopped(dir, &found)),
-        // Its owner is asked, if it is the gateway of this configuration.
+        // The outbox is probably locked. Query the running gateway, unless --data-dir may belong to another one.
         Err(e) if data_dir.is_none() => running(config).map_err(|asked| CliError::temporary(format!("{e}\n{asked}"))),
         Err(e) => Err(CliError::temporary(e)),
     }
@@ -137,10 +155,10 @@ fn lane(s: &LaneStatus) -> Value {
     })
 }
 
-/// The running gateway's own numbers.
+/// Fetches the status from the running gateway.
 fn running(config: &EdgeConfig) -> Result<Value, String> {
-    let page = here::page(config.http.listen, "/v1/status").map_err(|e| format!("and {e}"))?;
-    let mut status: Value = serde_json::from_str(&page).map_err(|e| format!("and what answers is no Tidegate: {e}"))?;
+    let page = here::page(config.http.listen, "/v1/status").map_err(|e| format!("cannot query the running gateway either: {e}"))?;
+    let mut status: Value = serde_json::from_str(&page).map_err(|e| format!("the server at http.listen is not a Tidegate gateway: {e}"))?;
     status["running"] = json!(true);
     Ok(status)
 }
@@ -168,12 +186,12 @@ fn table(status: &Value) -> String {
         let devices = devices.map(|device| format!("{} {}", text(&device["name"]), text(&device["disk_bytes"])));
         let devices = devices.collect::<Vec<_>>().join(", ");
         if !devices.is_empty() {
-            out += &format!("  most disk bytes: {devices}\n");
+            out += &format!("  largest devices by disk bytes: {devices}\n");
         }
         if let Some(letters) = lane["dead_letters"].as_u64().filter(|n| *n > 0) {
-            out += &format!("  {letters} dead letters: see `tidegate outbox dead list`\n");
+            out += &format!("  {letters} dead letters: see `tidegate outbox dead-letters list`\n");
         }
-        for (what, field) in [("refuses", &lane["refusing"]), ("last error", &lane["link"]["last_error"])] {
+        for (what, field) in [("rejecting events", &lane["refusing"]), ("last error", &lane["link"]["last_error"])] {
             if let Some(reason) = field.as_str() {
                 out += &format!("  {what}: {reason}\n");
             }
@@ -187,14 +205,14 @@ fn table(status: &Value) -> String {
     out + &wear(&status["wear"])
 }
 
-/// What the disk has to bear.
+/// Formats the daily write volume and the write amplification, if they have been measured.
 fn wear(wear: &Value) -> String {
     let mb = |key: &str| wear[key].as_f64().map(|bytes| format!("{:.1} MB", bytes / 1e6));
     let (Some(daily), Some(times)) = (mb("written_bytes_per_day"), wear["amplification"].as_f64()) else {
         return String::new();
     };
-    let disk = mb("disk_written_bytes_per_day").map(|all| format!("; the whole disk {all}")).unwrap_or_default();
-    format!("written a day since the last start: {daily}, {times} times what the events have{disk}\n")
+    let disk = mb("disk_written_bytes_per_day").map(|all| format!("; whole disk: {all}")).unwrap_or_default();
+    format!("written per day since the last start: {daily}, {times} times the size of the events{disk}\n")
 }
 
 fn text(value: &Value) -> String {

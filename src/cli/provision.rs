@@ -1,4 +1,4 @@
-//! `tidegate provision`: everything Tidegate needs in Pulsar, on every cluster, in one run.
+//! `tidegate provision`: creates everything that Tidegate needs in Pulsar, on all clusters.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -10,47 +10,47 @@ use tidegate_pulsar::admin_error::{AdminError, Class};
 use tidegate_pulsar::provision::desired::ClusterAt;
 use tidegate_pulsar::provision::{Plan, Progress, ProvisionError, Step, provision};
 
-/// Longest `--wait`: more is a mistake in units.
+/// Maximum `--wait`. A larger value is probably in the wrong unit.
 const WAIT_SECONDS_MAX: u64 = 86_400;
 
-/// Create in Pulsar what Tidegate needs: tenant, namespaces, topics, subscriptions, and the settings that keep events safe.
-///
-/// Looks first, prints what is missing, does it, and looks again. What is there already stays: run it as often as you
-/// like. It raises settings that are too weak, never lowers one, and deletes nothing. With several [[cluster]] entries
-/// it makes the clusters known to each other and replicates between them.
-///
-/// Exit codes: 0 everything is there; 64 the configuration, token or cluster has to be changed first; 75 the cluster
-/// cannot be reached, or a step failed for a reason that may pass: run it again.
+pub const AFTER: &str = "\
+Creates the tenant, namespaces, topics and subscriptions, and the settings that keep events safe. The command compares
+Pulsar with the configuration, applies what is missing, and checks again, so it is safe to repeat. It raises settings
+that are too weak, but never lowers one and deletes nothing. With several [[cluster]] entries, it registers the clusters
+with each other and sets up replication.
+
+  tidegate provision --config cloud.toml --dry-run    shows the plan
+  tidegate provision --config cloud.toml
+
+Exit codes: 0 fully provisioned; 64 the configuration, token or cluster must be fixed first; 75 the cluster is
+unreachable, or a step failed temporarily (try again).";
+
 #[derive(Clone, Debug, clap::Args)]
 pub struct ProvisionArgs {
-    /// The cloud's configuration: [pulsar], [[lane]] and [[cluster]] are read.
+    /// Cloud configuration file; only [pulsar], [[lane]] and [[cluster]] are used
     #[arg(long, short, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     pub config: Option<PathBuf>,
-    /// Print the plan and change nothing.
+    /// Print the plan without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Give topics that exist more partitions, as configured. No gateway may have events under way meanwhile: stop them,
-    /// or see that /v1/status shows no backlog.
+    /// Add partitions to existing topics, as configured. No gateway may have events in flight meanwhile: stop the
+    /// gateways, or check that /v1/status shows no backlog
     #[arg(long)]
     pub grow_partitions: bool,
-    /// Keep trying for so long while clusters cannot be reached or are starting, for scripts that have just started them.
+    /// Retry for this long while clusters are unreachable or starting, for scripts that have just started them
     #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=WAIT_SECONDS_MAX))]
     pub wait: u64,
 }
 
-/// Why it did not work.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// Provisioning stopped.
     #[error(transparent)]
     Provision(#[from] ProvisionError),
-    /// The progress could not be written.
-    #[error("cannot write the progress: {0}")]
+    #[error("cannot write the progress output: {0}")]
     Output(#[from] io::Error),
 }
 
 impl RunError {
-    /// The process' exit code.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Provision(e) => exit_code(e),
@@ -59,7 +59,7 @@ impl RunError {
     }
 }
 
-/// What a process ends with after `error`.
+/// Maps a provisioning error to the process exit code.
 pub fn exit_code(error: &ProvisionError) -> u8 {
     match error.class() {
         Class::Refuse => EXIT_USAGE,
@@ -68,23 +68,23 @@ pub fn exit_code(error: &ProvisionError) -> u8 {
     }
 }
 
-/// Runs it; plan and progress go to `out`.
+/// Provisions all clusters, writing the plan and the progress to `out`.
 pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> Result<(), RunError> {
     let begun = Instant::now();
     let mut report = Report { out, dry_run: args.dry_run, error: None, waiting: false, open: false };
     let summary = provision(config, args.dry_run, args.grow_partitions, Duration::from_secs(args.wait), &mut report);
     let Report { out, error, .. } = report;
     let summary = summary.inspect_err(|_| {
-        let _ = writeln!(out); // ends the line of the step that failed; the error itself matters more
+        let _ = writeln!(out); // end the failed step's line; the provisioning error matters more than a write error
     })?;
     if let Some(e) = error {
         return Err(e.into());
     }
     let seconds = begun.elapsed().as_secs_f64();
     match (args.dry_run, summary.steps) {
-        (_, 0) => writeln!(out, "nothing to do: everything is there ({seconds:.1} s)")?,
+        (_, 0) => writeln!(out, "nothing to do: Pulsar is fully provisioned ({seconds:.1} s)")?,
         (true, n) => writeln!(out, "{} to do; --dry-run: nothing was changed", steps(n))?,
-        (false, n) => writeln!(out, "done: {} in {seconds:.1} s; a second look found nothing left to do", steps(n))?,
+        (false, n) => writeln!(out, "done: {} in {seconds:.1} s; a second check found nothing left to do", steps(n))?,
     }
     Ok(())
 }
@@ -93,13 +93,13 @@ fn steps(n: usize) -> String {
     if n == 1 { "1 step".to_owned() } else { format!("{n} steps") }
 }
 
-/// Prints as it goes. A write that fails stops the printing, not the work: half a provisioning helps nobody.
+/// Prints provisioning progress. A failed write stops the output but not the work, to avoid a half-provisioned cluster.
 struct Report<'a> {
     out: &'a mut dyn Write,
     dry_run: bool,
     error: Option<io::Error>,
     waiting: bool,
-    /// The line of a step that is not done.
+    /// `true` while the current step's output line is unfinished.
     open: bool,
 }
 

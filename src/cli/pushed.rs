@@ -1,4 +1,4 @@
-//! What was pushed to the gateway whose own file this is: what would run with it.
+//! Computes a gateway's effective configuration from its local configuration and the committed document.
 
 use tidegate_config::overlay::Header;
 use tidegate_config::{EdgeConfig, OwnFile};
@@ -7,17 +7,16 @@ use tidegate_edge::downlink::trial::slots::Slots;
 use tidegate_edge::downlink::trial::{Config, Place, Record, Stage};
 use tidegate_fleet::artefact::Digest;
 
-/// A gateway's own file with what is committed over it.
+/// A gateway's local configuration with the committed document applied.
 pub struct InEffect {
-    /// What would run.
+    /// The configuration that the gateway would start with.
     pub config: EdgeConfig,
-    /// Where it comes from, one line each; empty: the file alone, and nothing else was ever pushed.
+    /// Describes the committed and candidate documents, one per line. Empty if nothing was ever pushed.
     pub notes: Vec<String>,
-    /// What should be known.
     pub warnings: Vec<String>,
 }
 
-/// Looks into the data directory; the gateway may be running.
+/// Reads the pushed state from the data directory. Safe to call while the gateway is running.
 pub fn in_effect(own: &OwnFile) -> InEffect {
     let mut found = InEffect { config: own.alone().clone(), notes: Vec::new(), warnings: Vec::new() };
     let data_dir = &own.alone().node.data_dir;
@@ -27,10 +26,10 @@ pub fn in_effect(own: &OwnFile) -> InEffect {
         Ok(Some((slots, on_disk))) => match on_disk.record {
             Ok(Some(record)) => found.look(own, &slots, &record),
             Ok(None) => {}
-            Err(e) => found.warnings.push(format!("{}: {e}; a start would run the file alone", dir.display())),
+            Err(e) => found.warnings.push(format!("{}: {e}; the gateway would start with only its local configuration", dir.display())),
         },
         Err(e) => {
-            let text = format!("{}: cannot be read: {e}; what was pushed is not considered here", dir.display());
+            let text = format!("cannot read {}: {e}; pushed documents are ignored in this output", dir.display());
             found.warnings.push(text);
         }
     }
@@ -45,22 +44,22 @@ impl InEffect {
                 self.config = config;
                 self.warnings.extend(warnings.iter().map(ToString::to_string));
                 match committed.place {
-                    Place::Slot { .. } => self.notes.push(format!("with {} over it", name(slots, committed))),
+                    Place::Slot { .. } => self.notes.push(format!("overlaid with {}", name(slots, committed))),
                     Place::Local if !committed.number.is_none() => {
-                        self.notes.push(format!("alone, as assignment {} says", committed.number));
+                        self.notes.push(format!("local configuration only, as set by assignment {}", committed.number));
                     }
                     Place::Local => {}
                 }
             }
             Err(reason) => self.warnings.push(format!(
-                "{} is committed and cannot be used: {reason}; a start would run the file alone",
+                "{} is committed but unusable: {reason}; the gateway would start with only its local configuration",
                 name(slots, committed)
             )),
         }
         if let Some(candidate) = &record.candidate {
             let stage = match candidate.stage {
                 Stage::OnTrial => "is on trial",
-                Stage::Waiting => "waits for its next trial",
+                Stage::Waiting => "is waiting for its next trial",
             };
             self.notes.push(format!("{} {stage}", name(slots, &candidate.config)));
         }
@@ -69,7 +68,7 @@ impl InEffect {
 
 fn name(slots: &Slots, config: &Config) -> String {
     let Place::Slot { slot, digest } = config.place else {
-        return format!("the file alone (assignment {})", config.number);
+        return format!("the local configuration (assignment {})", config.number);
     };
     let text = slots.read(slot, &digest).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let version = text.and_then(|text| Header::of(DOCUMENT, &text).ok()).and_then(|header| header.version);

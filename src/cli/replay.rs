@@ -1,4 +1,4 @@
-//! `tidegate replay`: what Pulsar still holds, once more: printed, counted, or copied to another topic.
+//! `tidegate replay`: reads events that Pulsar still retains, and prints, counts or copies them.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::time::Duration;
@@ -10,116 +10,114 @@ use super::cloud::{Cloud, CloudArgs, EXIT_FAILED, ago, encode, table};
 use super::tail::condition;
 use super::{CliError, print};
 
-/// How often it is asked how far a replay is.
+/// Interval between requests for a replay's progress.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 const AFTER: &str = "\
-Pulsar keeps what was consumed for as long as [pulsar] retention says (7 days). A replay reads it again, beside live consumption and
-without disturbing it, at most --rate events a second.
+Pulsar retains consumed events for the time set in [pulsar] retention (7 days by default). A replay reads them again
+without disturbing live consumption, at no more than --rate events per second.
 
   tidegate replay read --from 2026-12-01T08:00:00Z --to 2026-12-01T09:00:00Z >hour.ndjson
   tidegate replay read --node press-7 --where '$.motor.state=on'
-  tidegate replay count --lane alarms                     how many there are, by the same filters
+  tidegate replay count --lane alarms                     accepts the same filters
   tidegate replay copy --lane alarms --into tidegate/replays/alarms-again
   tidegate replay list
   tidegate replay stop 0123456789abcdef
 
-Times are those at which gateways sent the events to Pulsar: of a gateway that was offline, that is later than the event. Events come
-partition by partition, in order for each device. A gateway that repeated itself is repeated: node, incarnation, lane and seq (on
-Pulsar: tg_stream and tg_seq) tell an event from all others. A replay cannot go into a lane: the cloud would remove it as duplicates.
+Times refer to when the gateway sent an event to Pulsar, which is later than the event's own time if the gateway was
+offline. Events are read one partition at a time, in order for each device. Duplicates are not removed: node,
+incarnation, lane and seq (in Pulsar: tg_stream and tg_seq) identify an event uniquely. A replay cannot be copied into a
+lane, because the cloud would discard its events as duplicates.
 
-Exit codes: 0 done; 1 it failed or was stopped; 64 refused; 75 the cloud cannot be reached, or the connection broke.";
+Exit codes: 0 success; 1 the replay failed or was stopped; 64 rejected; 75 the cloud is unreachable, or the connection
+was lost.";
 
-/// Commands on replays.
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum ReplayCommand {
-    /// Print events, one line of JSON each, as they are in the cloud's files
+    /// Print events as one JSON object per line, in the format of the cloud's files
     Read(WhatArgs),
-    /// Count them
+    /// Count the events that match the filters
     Count(WhatArgs),
-    /// Copy them to another topic
+    /// Copy events to another topic
     Copy(CopyArgs),
-    /// List the replays of the cloud process, the newest first
+    /// List the replays of the cloud process, newest first
     List(ListArgs),
-    /// Let one wait
+    /// Pause a running replay
     Pause(OneArgs),
-    /// Let it go on
+    /// Resume a paused replay
     Resume(OneArgs),
-    /// End one
+    /// Stop a replay permanently
     Stop(OneArgs),
 }
 
-/// Which events.
+/// Options that select the events to replay.
 #[derive(Args, Clone, Debug)]
 pub struct WhatArgs {
-    /// Those of this lane; can be left out when there is only one
+    /// Lane to read; optional if there is only one
     #[arg(long, conflicts_with = "topic")]
     lane: Option<String>,
-    /// Those of this topic instead: persistent://tenant/namespace/name
+    /// Topic to read instead of a lane: persistent://tenant/namespace/name
     #[arg(long)]
     topic: Option<String>,
-    /// One partition alone
+    /// Read only this partition
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
-    /// From this time on (2026-12-01T08:00:00Z), or after this entry of the --partition (1042:17); without it: the first there is
+    /// Start at this time (2026-12-01T08:00:00Z), or after this entry of --partition (1042:17) [default: the oldest
+    /// event]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// Until this time, or with this entry; without it: what there is now
+    /// End at this time, or after this entry [default: the current end of the topic]
     #[arg(long, value_name = "TIME")]
     to: Option<String>,
-    /// Only events of this gateway
+    /// Only events from this gateway
     #[arg(long)]
     node: Option<String>,
-    /// Only events of this device (the event's subject)
+    /// Only events from this device (the event's subject)
     #[arg(long)]
     device: Option<String>,
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     ty: Option<String>,
-    /// Only events whose data has this value there, such as '$.motor.state=on'; can be repeated
+    /// Only events whose data has this value at this path, such as '$.motor.state=on'; can be repeated
     #[arg(long = "where", value_name = "$.PATH=VALUE", value_parser = condition)]
     conditions: Vec<(String, String)>,
-    /// Most events that are read in a second; without it 10000
+    /// Maximum number of events to read per second [default: 10000]
     #[arg(long, value_name = "N")]
     rate: Option<u32>,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// Which events, and where to.
 #[derive(Args, Clone, Debug)]
 pub struct CopyArgs {
-    /// The topic that gets them: persistent://tenant/namespace/name
+    /// Destination topic: persistent://tenant/namespace/name
     #[arg(long, value_name = "TOPIC")]
     into: String,
-    /// Do not wait for its end
+    /// Print the replay's ID and return without waiting for it to finish
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
     what: WhatArgs,
 }
 
-/// How to list.
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
-    /// Print JSON, as the cloud answers
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// Which one.
 #[derive(Args, Clone, Debug)]
 pub struct OneArgs {
-    /// The replay, as list shows it
+    /// ID of the replay, as shown by `tidegate replay list`
     id: String,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// Runs one of them.
 pub fn run(command: &ReplayCommand) -> Result<(), CliError> {
     match command {
         ReplayCommand::Read(what) => read(what),
@@ -137,7 +135,7 @@ pub fn run(command: &ReplayCommand) -> Result<(), CliError> {
                 return Ok(());
             }
             let ended = wait(&cloud, begun)?;
-            print(&format!("{} of {} events are in {into}\n", ended["events"], ended["read"]));
+            print(&format!("copied {} of {} events to {into}\n", ended["events"], ended["read"]));
             Ok(())
         }
         ReplayCommand::List(args) => list(args),
@@ -151,7 +149,7 @@ pub fn run(command: &ReplayCommand) -> Result<(), CliError> {
 }
 
 impl WhatArgs {
-    /// As the cloud takes it; what is not given is not named.
+    /// Builds the JSON request body, omitting options that are not set.
     fn order(&self, target: &str) -> String {
         let conditions: Map<String, Value> =
             self.conditions.iter().map(|(path, value)| (path.clone(), value.as_str().into())).collect();
@@ -167,7 +165,7 @@ impl WhatArgs {
     }
 }
 
-/// Given once: a replay that is ordered twice runs twice.
+/// Starts a replay. Never retries, because a repeated request would start a second replay.
 fn begin(cloud: &Cloud, what: &WhatArgs, target: &str) -> Result<Value, CliError> {
     cloud.post_once("/v1/replays", &what.order(target))
 }
@@ -179,7 +177,7 @@ fn read(what: &WhatArgs) -> Result<(), CliError> {
     let broken = |e: io::Error| {
         let replay = cloud.get(&place).unwrap_or_default();
         let why = replay["problem"].as_str().map_or_else(|| e.to_string(), str::to_owned);
-        CliError::temporary(format!("the replay broke off, and what was printed is not all: {why}"))
+        CliError::temporary(format!("the replay was interrupted, so the output is incomplete: {why}"))
     };
     loop {
         let piece = events.fill_buf().map_err(broken)?;
@@ -188,16 +186,16 @@ fn read(what: &WhatArgs) -> Result<(), CliError> {
         }
         match out.write_all(piece) {
             Ok(()) => {}
-            // Whoever reads has enough.
+            // The reader closed the pipe (`| head`).
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-            Err(e) => return Err(CliError::internal(format!("cannot write: {e}"))),
+            Err(e) => return Err(CliError::internal(format!("cannot write to standard output: {e}"))),
         }
         let n = piece.len();
         events.consume(n);
     }
 }
 
-/// Waits for the end of a replay.
+/// Polls a replay until it finishes. Fails unless it completed successfully.
 fn wait(cloud: &Cloud, begun: Value) -> Result<Value, CliError> {
     let id = begun["id"].as_str().unwrap_or_default().to_owned();
     let mut now = begun;
@@ -206,9 +204,9 @@ fn wait(cloud: &Cloud, begun: Value) -> Result<Value, CliError> {
             Some("running" | "paused") => {}
             Some("done") => return Ok(now),
             state => {
-                let (state, why) = (state.unwrap_or("gone"), now["problem"].as_str().unwrap_or("by an order"));
+                let (state, why) = (state.unwrap_or("gone"), now["problem"].as_str().unwrap_or("requested by an operator"));
                 let at =
-                    now["at"].as_str().map(|at| format!("; everything up to entry {at} is done")).unwrap_or_default();
+                    now["at"].as_str().map(|at| format!("; it completed all entries up to {at}")).unwrap_or_default();
                 return Err(CliError { code: EXIT_FAILED, message: format!("replay {id} is {state}: {why}{at}") });
             }
         }
@@ -240,7 +238,7 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
             word("problem"),
         ]
     };
-    let head = ["ID", "STATE", "TOPIC", "AT", "EVENTS", "TARGET", "BEGAN", "PROBLEM"];
+    let head = ["ID", "STATE", "TOPIC", "POSITION", "EVENTS", "TARGET", "STARTED", "PROBLEM"];
     print(&table(&head, &replays.iter().map(row).collect::<Vec<_>>()));
     Ok(())
 }

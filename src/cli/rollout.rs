@@ -1,4 +1,4 @@
-//! `tidegate rollout`: roll-outs as they go, and what can be done with them.
+//! `tidegate rollout`: shows and controls rollouts.
 
 mod wait;
 
@@ -12,118 +12,113 @@ use super::CliError;
 use super::cloud::{CloudArgs, encode, named, table};
 use tidegate_common::event::Timestamp;
 
-/// Failures that are shown by name.
+/// Maximum number of failed gateways, and of pending gateways, that are listed by name.
 const FAILURES_SHOWN: usize = 10;
 
 const AFTER: &str = "\
-A roll-out brings a document, or a version of a model, to gateways in waves. A wave goes on to the next one when enough of its
-gateways run it (90 %, or fewer where --failures-share lets more of them fail), for as long as the soak says, and few enough have
-failed. Past that, the roll-out is aborted: every gateway that had got it is put back to what it ran before. A gateway that is
-there and refuses the message for five minutes counts as failed.
+A rollout delivers a document or a model version to gateways in waves. The next wave starts once enough gateways of the
+current wave have run it for the soak time (90%, or fewer if --failures-share allows more failures) and few enough have
+failed. If too many fail, the rollout is aborted and every gateway that received it is reverted. A gateway that is
+online but rejects the message for five minutes counts as failed.
 
-  tidegate config push press.toml --sign anna.key --group plant-7     makes a roll-out and starts it
-  tidegate model rollout press-anomaly 7 --group plant-7              makes one of a model
+  tidegate config push press.toml --sign anna.key --group plant-7     rolls out a document
+  tidegate model rollout press-anomaly 7 --group plant-7              rolls out a model
   tidegate rollout list
   tidegate rollout show push-13-1f2e3d4c
   tidegate rollout pause push-13-1f2e3d4c --reason \"looking at press-7\"
-  tidegate rollout pass push-13-1f2e3d4c    the rest of this wave is away for long: go on without it
+  tidegate rollout promote push-13-1f2e3d4c     continues without the rest of this wave
 
-Exit codes: 0 done, with --wait: every gateway that it is for runs it; 1 with --wait: it failed, was aborted or is
-paused; 2 with --wait: it is over and stands, and some of its gateways were passed over, failed, are away, or have not
-answered (they are named); 64 refused; 75 the cloud cannot be reached, or --timeout has passed; 130 Ctrl-C while it waited: the
-roll-out goes on.";
+Exit codes: 0 success (with --wait: all target gateways run it); 1 with --wait: it failed, was aborted or is paused;
+2 with --wait: it completed, but the listed gateways were skipped, failed, are offline or have not reported; 64
+rejected; 75 the cloud is unreachable, or --timeout expired; 130 interrupted by Ctrl-C (the rollout continues).";
 
 const AFTER_RAISE: &str = "\
-The number of an assignment is its place in the log of roll-outs (the topic rollouts/config), and a gateway takes only a number
-above all that it took before. A log that was lost, trimmed or begun anew counts from 1 again: gateways refuse what it assigns as
-older. \"tidegate nodes\" and /v1/status tell of gateways that have taken more than the log gives.
+An assignment's number is its position in the rollout log (the topic rollouts/config), and a gateway accepts only a
+number higher than any that it accepted before. If the log is lost, trimmed or recreated, it counts from 1 again, and
+gateways reject its assignments as outdated. \"tidegate nodes\" and /v1/status show the gateways that are ahead of the log.
 
-This leaves a mark in the log, above which it goes on counting; what gateways have not spoken of is sent again under a new number.
-Nothing else is changed. Do it when you know why they are ahead: reports could be forged, and numbers cannot be taken back.
+This command writes a marker to the log, and numbering continues above it. Assignments that gateways have not reported
+on are sent again with new numbers; nothing else changes. Use it only when you know why the gateways are ahead: reports
+can be forged, and numbers cannot be lowered again.
 
-  tidegate rollout raise               above the highest number that a gateway says it has taken
-  tidegate rollout raise --to 1200     above 1200
+  tidegate rollout raise-numbers               above the highest number that any gateway reports
+  tidegate rollout raise-numbers --to 1200     above 1200
 
-A number that no log gets to (above 1099511627776) is not raised to: somebody has had a controller key, or forged a report. Then a
-keyring of a higher epoch leaves all numbers behind: tidegate config keyring --help";
+Numbers above 1099511627776 are rejected, because no log gets that far: someone had a controller key or forged a report.
+In that case, a keyring with a higher epoch invalidates all earlier numbers; see \"tidegate config keyring --help\".";
 
-/// Commands on roll-outs.
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum RolloutCommand {
-    /// List roll-outs, the newest first
+    /// List rollouts, newest first
     List(ListArgs),
-    /// Show one: how far it is, what failed, who is waited for
+    /// Show a rollout's progress, failures and pending gateways
     Show(ShowArgs),
-    /// Start one that is a draft
+    /// Start a draft rollout
     Start(ActArgs),
-    /// Give it to no further gateways until it is resumed
+    /// Stop sending a rollout to more gateways until it is resumed
     Pause(ActArgs),
-    /// Go on; the failures so far are accepted
+    /// Resume a paused rollout, accepting the failures so far
     Resume(ActArgs),
-    /// End it, and put every gateway that has got it back to what it had
+    /// Abort a rollout and revert every gateway that received it
     Abort(ActArgs),
-    /// Let the next wave begin, where it needs approval
+    /// Approve the next wave of a rollout that requires approval
     Approve(ActArgs),
-    /// Do not wait for the rest of this wave any more
-    Pass(ActArgs),
-    /// Gateways that turn up later do not get it any more
-    Retire(ActArgs),
-    /// Let the numbers of assignments go on above what gateways have taken, after the log of roll-outs was lost
+    /// Start the next wave without waiting for the rest of the current one
+    Promote(ActArgs),
+    /// Close a rollout, so that gateways that join later do not receive it
+    Close(ActArgs),
+    /// Raise assignment numbers above those that gateways have accepted, after the rollout log was lost
     #[command(after_long_help = AFTER_RAISE)]
-    Raise(RaiseArgs),
+    RaiseNumbers(RaiseArgs),
 }
 
-/// How far.
 #[derive(Args, Clone, Debug)]
 pub struct RaiseArgs {
-    /// Numbers go on above this; without it, above the highest that a gateway says it has taken
+    /// Continue numbering above this number [default: the highest that any gateway reports]
     #[arg(long, value_name = "NUMBER")]
     to: Option<u64>,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// What to list.
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
-    /// Print JSON, as the cloud answers
+    /// Print the cloud's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// Which one.
 #[derive(Args, Clone, Debug)]
 pub struct ShowArgs {
-    /// The roll-out
+    /// ID of the rollout, as shown by `tidegate rollout list`
     id: String,
     #[command(flatten)]
     wait: Wait,
-    /// Print JSON, as the cloud answers
+    /// Print the cloud's response as JSON
     #[arg(long, conflicts_with = "wait")]
     json: bool,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// What to do with which one.
 #[derive(Args, Clone, Debug)]
 pub struct ActArgs {
-    /// The roll-out
+    /// ID of the rollout, as shown by `tidegate rollout list`
     id: String,
-    /// Why, for those who look at the history
+    /// Reason to record in the history
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
-    /// The wave, from 1; without it the next one (approve), or the one that has begun (pass)
+    /// Wave number, starting at 1 [default: the next wave for approve, the current wave for promote]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     wave: Option<u32>,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// Runs one of them; gives what is to be printed.
+/// Runs the subcommand and returns its output.
 pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
     match command {
         RolloutCommand::List(args) => list(args),
@@ -133,9 +128,9 @@ pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
         RolloutCommand::Resume(args) => act(args, "resume"),
         RolloutCommand::Abort(args) => act(args, "abort"),
         RolloutCommand::Approve(args) => act(args, "approve"),
-        RolloutCommand::Pass(args) => act(args, "pass"),
-        RolloutCommand::Retire(args) => act(args, "retire"),
-        RolloutCommand::Raise(args) => raise(args),
+        RolloutCommand::Promote(args) => act(args, "pass"),
+        RolloutCommand::Close(args) => act(args, "retire"),
+        RolloutCommand::RaiseNumbers(args) => raise(args),
     }
 }
 
@@ -147,7 +142,7 @@ fn list(args: &ListArgs) -> Result<String, CliError> {
     let items = answer["items"].as_array().cloned().unwrap_or_default();
     if items.is_empty() {
         return Ok(
-            "there is no roll-out; \"tidegate config push\" and \"tidegate model rollout\" make some\n".to_owned()
+            "no rollouts yet; start one with `tidegate config push` or `tidegate model rollout`\n".to_owned()
         );
     }
     let number = |rollout: &Value, key: &str| rollout[key].as_u64().unwrap_or(0).to_string();
@@ -165,7 +160,7 @@ fn list(args: &ListArgs) -> Result<String, CliError> {
             text(r, "reason"),
         ]
     };
-    let head = ["ID", "STAGE", "WHAT", "WAVE", "NODES", "SENT", "OK", "FAILED", "WAITING", "WHY"];
+    let head = ["ID", "STAGE", "TARGET", "WAVE", "NODES", "SENT", "OK", "FAILED", "WAITING", "REASON"];
     Ok(table(&head, &items.iter().map(row).collect::<Vec<_>>()))
 }
 
@@ -190,14 +185,14 @@ fn act(args: &ActArgs, action: &str) -> Result<String, CliError> {
 
 fn raise(args: &RaiseArgs) -> Result<String, CliError> {
     let answer = args.at.client()?.post("/v1/log/raise", &json!({ "to": args.to }).to_string())?;
-    Ok(format!("numbers go on above {}\n", answer["log"]))
+    Ok(format!("assignment numbers now continue above {}\n", answer["log"]))
 }
 
 fn text(value: &Value, key: &str) -> String {
     value[key].as_str().unwrap_or_default().to_owned()
 }
 
-/// "running", "paused", "aborted".
+/// Returns the rollout's stage as one word, such as "running", "paused" or "aborted".
 fn stage(rollout: &Value) -> String {
     match &rollout["stage"] {
         Value::Object(aborted) => aborted.keys().next().cloned().unwrap_or_default(),
@@ -206,7 +201,7 @@ fn stage(rollout: &Value) -> String {
     }
 }
 
-/// Everything about a roll-out, for people.
+/// Formats a detailed, human-readable description of a rollout.
 pub fn described(rollout: &Value) -> String {
     let mut out = format!("{}: {}\n", text(rollout, "id"), line(rollout));
     let mut add = |text: String| {
@@ -219,30 +214,30 @@ pub fn described(rollout: &Value) -> String {
         add(format!("paused: {why}"));
     }
     if let Some(why) = rollout["reason"].as_str().filter(|why| !why.is_empty()) {
-        add(format!("why: {why}"));
+        add(format!("reason: {why}"));
     }
     if rollout["held"].as_u64().unwrap_or(0) > 0 {
-        add(format!("{} gateways were in another roll-out and were passed over", rollout["held"]));
+        add(format!("{} gateways were skipped because they were in another rollout", rollout["held"]));
     }
     if stage(rollout) == "completed" && wait::not_done(rollout) > 0 {
         let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
         let spoken = number("succeeded") + number("failed") + number("absent");
         add(format!(
-            "done in part: {} failed, {} are away, {} have not answered; those get it when they come",
+            "partially complete: {} failed, {} offline, {} not reported; gateways that come back still receive it",
             number("failed"),
             number("absent"),
             number("members").saturating_sub(spoken)
         ));
     }
     if let Some(until) = rollout["soaks_until_ms"].as_i64().filter(|until| *until > 0 && stage(rollout) == "running") {
-        add(format!("soaks until {} on the clock of the cloud that leads", Timestamp::from_unix_ms(until)));
+        add(format!("soaking until {} (by the clock of the cloud's leader)", Timestamp::from_unix_ms(until)));
     }
     let retired = &rollout["retired"];
     if retired["all"] == true {
-        add("gateways that turn up later do not get it".to_owned());
+        add("closed: gateways that join later do not receive it".to_owned());
     } else if let Some(groups) = retired["groups"].as_array() {
         let groups: Vec<&str> = groups.iter().filter_map(Value::as_str).collect();
-        add(format!("gateways of {} that turn up later do not get it", groups.join(", ")));
+        add(format!("closed for {}: gateways that join later do not receive it", groups.join(", ")));
     }
     let failures = rollout["failures"].as_array().map(Vec::as_slice).unwrap_or_default();
     for failure in failures.iter().take(FAILURES_SHOWN) {
@@ -258,7 +253,7 @@ pub fn described(rollout: &Value) -> String {
     }
     let more = rollout["waiting_for"].as_u64().unwrap_or(0).saturating_sub(waiting.len().min(FAILURES_SHOWN) as u64);
     if more > 0 {
-        add(format!("waited for: {more} more"));
+        add(format!("waiting for {more} more"));
     }
     for problem in rollout["problems"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         add(problem.to_owned());
@@ -269,7 +264,7 @@ pub fn described(rollout: &Value) -> String {
     out
 }
 
-/// The document or the model, for people.
+/// Returns a label for the document or model version that the rollout delivers.
 fn brought(rollout: &Value) -> String {
     let model = &rollout["model"];
     if !model.is_object() {
@@ -287,21 +282,21 @@ fn name_of(rollout: &Value) -> String {
     text(rollout, "id")
 }
 
-/// A gateway that has its assignment and has not answered.
+/// Describes a gateway that has been sent its assignment and has not reported a result yet.
 fn waited_for(node: &Value) -> String {
     let state = match (node["refused"].as_str(), node["present"] == true) {
-        (Some(why), _) => format!("it refused the message: {why}"),
+        (Some(why), _) => format!("rejected the message: {why}"),
         (None, true) => match (node["model"].as_str(), node["scored"].as_u64()) {
             (Some(became @ ("active" | "shadowing")), Some(scored)) => format!("{became}, {scored} events scored"),
-            (Some(became), _) => format!("it is there, {became}"),
-            _ => "it is there".to_owned(),
+            (Some(became), _) => format!("online, {became}"),
+            _ => "online".to_owned(),
         },
-        (None, false) => "it is away".to_owned(),
+        (None, false) => "offline".to_owned(),
     };
-    format!("waited for: {}: {state}", text(node, "node"))
+    format!("waiting for {}: {state}", text(node, "node"))
 }
 
-/// How far it is, on one line.
+/// Summarizes a rollout's progress in one line.
 fn line(rollout: &Value) -> String {
     let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
     let document = brought(rollout);
@@ -309,7 +304,7 @@ fn line(rollout: &Value) -> String {
         "draft" => format!("{document}, a draft for {} gateways", number("members")),
         "completed" => format!("{document}, completed: {} of {} gateways", number("succeeded"), number("members")),
         "aborted" => format!(
-            "{document}, aborted in wave {} of {}: {} of {} gateways had got it, {} failed, all are put back",
+            "{document}, aborted in wave {} of {}: {} of {} gateways received it, {} failed, all are reverted",
             number("wave") + 1,
             number("waves"),
             number("exposed"),
@@ -317,7 +312,7 @@ fn line(rollout: &Value) -> String {
             number("failed"),
         ),
         stage => format!(
-            "{document}, {stage}, wave {} of {}: {} of {} gateways, {} ok, {} failed, {} away, {} waited for{}",
+            "{document}, {stage}, wave {} of {}: {} of {} gateways, {} ok, {} failed, {} offline, {} pending{}",
             number("wave") + 1,
             number("waves"),
             number("exposed"),

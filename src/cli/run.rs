@@ -1,4 +1,4 @@
-//! The commands that need a configuration: load it, start logging, hand over.
+//! Entry points of `edge`, `cloud`, `provision` and `tail`: load the configuration, run, and map errors to exit codes.
 
 use super::provision::{self, ProvisionArgs};
 use super::tail::{self, TailArgs};
@@ -6,6 +6,39 @@ use super::{CliError, print_warnings, service_env};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::run::AppError;
 use tidegate_config::{CloudConfig, ConfigErrors, Env};
+
+#[cfg(feature = "edge")]
+pub const AFTER_EDGE: &str = "\
+First steps, without a configuration file or a broker:
+  tidegate edge &                     listens on 127.0.0.1:8800, buffers in ./tidegate-data
+  curl -i -H 'content-type: application/json' -d '{\"temperature\":21.5}' \\
+       http://127.0.0.1:8800/v1/devices/sensor-1/events
+  tidegate outbox status              shows the events that wait for a broker
+  tidegate doctor                     finds problems and suggests fixes
+  tidegate command send sensor-1 reboot --wait 30s
+
+With a Pulsar cluster (config/edge.toml explains every key):
+  tidegate edge --config edge.toml
+
+To accept devices from the network:
+  tidegate keys server --name gw.plant.example --ip 192.168.1.5 --dir tls
+  tidegate devices add press-7 --file devices.toml
+
+Every key of a [section] can also be set as an environment variable, such as TIDEGATE_NODE_ID or TIDEGATE_UPLINK_TOKEN.
+
+Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
+
+#[cfg(feature = "cloud")]
+pub const AFTER_CLOUD: &str = "\
+First steps (config/cloud.toml explains every key):
+  tidegate provision --config cloud.toml      creates the topics in Pulsar
+  tidegate cloud --config cloud.toml &
+  tidegate tail --config cloud.toml           follows events as they arrive
+  tidegate nodes --config cloud.toml          lists the gateways
+
+Every key of a [section] can also be set as an environment variable, such as TIDEGATE_HTTP_LISTEN.
+
+Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
 
 #[cfg(feature = "edge")]
 pub fn edge(args: &super::EdgeArgs) -> Result<(), CliError> {
@@ -18,11 +51,12 @@ pub fn edge(args: &super::EdgeArgs) -> Result<(), CliError> {
     print_warnings(own.warnings());
     let log = &own.alone().log;
     let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
-    let source = Source { own, again: Box::new(again), local_only: args.local };
+    let source = Source { own, again: Box::new(again), local_only: args.ignore_pushed };
     app::edge(source, logs).map_err(CliError::from)
 }
 
-/// After 64 the service manager does not start it again before somebody has edited the configuration.
+/// Maps configuration errors to an exit code. After exit code 64 the service manager does not restart the process, so
+/// transient errors use 75.
 fn unusable(errors: ConfigErrors) -> CliError {
     if errors.may_pass() { CliError::temporary(errors) } else { CliError::usage(errors) }
 }

@@ -1,4 +1,4 @@
-//! `tidegate tail`: follows the cloud's live stream and prints a line per event.
+//! `tidegate tail`: follows the cloud's live stream and prints one line per event.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -13,89 +13,87 @@ use tokio::sync::oneshot;
 use ureq::Agent;
 
 use super::CliError;
-use super::cloud::{Shown, http_url, tame, words};
+use super::cloud::{CloudArgs, CloudEndpoint, tame, words};
 use tidegate_common::sys::tasks;
 
-/// Time to connect and to get the answer's head.
+/// Timeout for connecting and for receiving the response headers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The cloud says something at least every 15 s; after this long without a byte the connection is dead.
+/// Idle time after which the connection is considered dead. The cloud sends data at least every 15 s.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 
-/// Longest line of the stream that is read; the cloud's lines have at most 64 KiB.
+/// Maximum length of a line in the stream. The cloud's lines are at most 64 KiB.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
-/// The wait between two attempts to connect again: a person is looking.
+/// Delay between reconnection attempts, kept short because a user is watching.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Longest problem document that is read.
+/// Maximum number of bytes read from an error response.
 const PROBLEM_BYTES_MAX: u64 = 64 << 10;
 
-/// Follow events live, as they arrive in the cloud.
-///
-/// Prints one line per event: time, node, lane, sequence, device, type and data, cut to the width of the terminal.
-/// Connects again when the connection is lost, and goes on where it was, unless the cloud itself was started anew: what arrives
-/// then is stored, and not shown. Ends with Ctrl-C.
-///
-/// Exit codes: 0 ended by you; 64 wrong URL or filter; 75 the cloud cannot be reached.
+pub const AFTER: &str = "\
+Prints one line per event, truncated to the terminal width: time, gateway, lane, sequence number, device, type and data.
+After a lost connection it reconnects and resumes where it stopped. If the cloud restarted in the meantime, the events
+in between are stored but not shown. Press Ctrl-C to stop.
+
+  tidegate tail --config cloud.toml
+  tidegate tail --cloud https://cloud.example:8900 --node press-7 --where '$.motor.state=on'
+
+Exit codes: 0 stopped by you; 64 invalid URL, configuration or filter; 75 the cloud is unreachable.";
+
 #[derive(Clone, Debug, clap::Args)]
 pub struct TailArgs {
-    /// Where the cloud mode listens ([http] listen of cloud.toml)
-    #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", default_value = "http://127.0.0.1:8900", value_parser = http_url)]
-    pub cloud: String,
-    /// Only events of this gateway
+    /// Only events from this gateway
     #[arg(long)]
     pub node: Option<String>,
-    /// Only events of this device (the event's subject)
+    /// Only events from this device (the event's subject)
     #[arg(long)]
     pub device: Option<String>,
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     pub ty: Option<String>,
-    /// Only events of this lane
+    /// Only events in this lane
     #[arg(long)]
     pub lane: Option<String>,
-    /// Only events whose data has this value there, such as '$.motor.state=on'; can be repeated
+    /// Only events whose data has this value at this path, such as '$.motor.state=on'; can be repeated
     #[arg(long = "where", value_name = "$.PATH=VALUE", value_parser = condition)]
     pub conditions: Vec<(String, String)>,
-    /// Print each event as one line of JSON, whole
+    /// Print each event in full, as one line of JSON
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    shown: Shown,
+    at: CloudArgs,
 }
 
-/// Why it ended other than by being asked to.
 #[derive(Debug, thiserror::Error)]
 pub enum TailError {
-    /// The cloud refused, and would refuse again.
-    #[error("{url}: {reason}")]
+    /// The cloud's address or the credentials cannot be loaded.
+    #[error(transparent)]
+    Endpoint(CliError),
+    /// The request is invalid or was denied, so a retry would fail too.
+    #[error("cannot stream events from {url}: {reason}")]
     Refused {
-        /// What was asked.
         url: String,
-        /// The cloud's words.
         reason: String,
     },
-    /// It was not there in the first place.
-    #[error("cannot reach the cloud at {url}: {reason}; is `tidegate cloud` running, and is --cloud right?")]
+    /// The first connection attempt failed.
+    #[error("cannot reach the cloud at {url}: {reason}; check that `tidegate cloud` is running and that --cloud or \
+         --config is correct")]
     Unreachable {
-        /// What was asked.
         url: String,
-        /// What happened.
         reason: String,
     },
-    /// The events could not be printed.
-    #[error("cannot write: {0}")]
+    #[error("cannot write to standard output: {0}")]
     Output(io::Error),
-    /// The machine refused a thread or signal.
-    #[error("cannot start: {0}")]
+    /// Creating the runtime, the thread or the signal handler failed.
+    #[error("cannot set up the event stream: {0}")]
     Start(io::Error),
 }
 
 impl TailError {
-    /// The process' exit code.
     pub fn exit_code(&self) -> u8 {
         match self {
+            Self::Endpoint(error) => error.code,
             Self::Refused { .. } => 64,
             Self::Unreachable { .. } => 75,
             Self::Output(_) | Self::Start(_) => 70,
@@ -103,15 +101,15 @@ impl TailError {
     }
 }
 
-/// Follows until Ctrl-C, or until nobody reads the output any more.
+/// Prints events until Ctrl-C or until the output pipe is closed.
 pub fn run(args: &TailArgs) -> Result<(), TailError> {
     let (ended, has_ended) = oneshot::channel();
     let tail = Tail::new(args.clone())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(TailError::Start)?;
     runtime.block_on(async {
-        // Before anything is shown: who has read something may end it.
+        // Install the handler before printing anything, so that Ctrl-C works as soon as there is output.
         let mut interrupt = signal(SignalKind::interrupt()).map_err(TailError::Start)?;
-        // The thread may be waiting for an event when Ctrl-C comes: it ends with the process.
+        // The thread may be blocked on a read at Ctrl-C, so it is not joined and ends with the process.
         let _thread = tasks::thread("tail", move || {
             let _ = ended.send(tail.follow(&mut io::stdout(), &mut io::stderr()));
         })
@@ -123,38 +121,40 @@ pub fn run(args: &TailArgs) -> Result<(), TailError> {
     })
 }
 
-/// Reads `$.PATH=VALUE`.
+/// Parses a `--where` condition of the form `$.PATH=VALUE`.
 pub fn condition(text: &str) -> Result<(String, String), String> {
-    let (path, value) = text.split_once('=').filter(|(path, _)| path.starts_with('$')).ok_or("write '$.PATH=VALUE'")?;
+    let (path, value) = text.split_once('=').filter(|(path, _)| path.starts_with('$')).ok_or("expected '$.PATH=VALUE'")?;
     Ok((path.to_owned(), value.to_owned()))
 }
 
 struct Tail {
     args: TailArgs,
+    /// Base URL of the cloud, for error messages.
+    cloud: String,
     url: String,
     agent: Agent,
     token: Option<String>,
-    /// Where the stream was left.
+    /// ID of the last event received, from which a reconnection resumes.
     last_id: RefCell<Option<String>>,
-    /// Columns of the terminal; `None`: the output is no terminal, lines stay whole.
+    /// Terminal width in columns, or `None` if stdout is not a terminal and lines are not truncated.
     width: Option<usize>,
 }
 
-/// Why a connection ended.
 enum Cut {
-    /// Nobody reads our output.
+    /// The reader of stdout closed the pipe.
     Unread,
-    /// Something that does not pass.
+    /// A permanent error that ends the command.
     Fatal(TailError),
-    /// Something that may.
+    /// A temporary connection failure, with its reason.
     Lost(String),
 }
 
 impl Tail {
     fn new(args: TailArgs) -> Result<Self, TailError> {
-        let url = url_of(&args);
-        let wrong = |e: CliError| TailError::Refused { url: args.cloud.clone(), reason: e.message };
-        let (token, tls) = (args.shown.token().map_err(wrong)?, args.shown.tls().map_err(wrong)?);
+        let CloudEndpoint { url: cloud, token, tls } = args.at.resolve().map_err(TailError::Endpoint)?;
+        let url = url_of(&cloud, &args);
+        // Try without a token if the local one is unavailable. If the cloud requires it, its response says so.
+        let token = token.ok().flatten();
         let agent = Agent::config_builder()
             .http_status_as_error(false)
             .tls_config(tls)
@@ -164,7 +164,7 @@ impl Tail {
             .build()
             .into();
         let width = io::stdout().is_terminal().then(|| terminal_size::terminal_size().map_or(80, |(w, _)| w.0.into()));
-        Ok(Self { args, url, agent, token, last_id: RefCell::default(), width })
+        Ok(Self { args, cloud, url, agent, token, last_id: RefCell::default(), width })
     }
 
     fn follow(&self, out: &mut dyn Write, notes: &mut dyn Write) -> Result<(), TailError> {
@@ -173,7 +173,7 @@ impl Tail {
             let cut = match self.connect() {
                 Ok(body) => {
                     if told {
-                        note(notes, "connected again");
+                        note(notes, "reconnected");
                     }
                     (was_connected, told) = (true, false);
                     self.print(BufReader::new(body), out, notes)
@@ -184,10 +184,10 @@ impl Tail {
                 Cut::Unread => return Ok(()),
                 Cut::Fatal(e) => return Err(e),
                 Cut::Lost(reason) if !was_connected => {
-                    return Err(TailError::Unreachable { url: self.args.cloud.clone(), reason });
+                    return Err(TailError::Unreachable { url: self.cloud.clone(), reason });
                 }
                 Cut::Lost(reason) if !told => {
-                    note(notes, &format!("the cloud went away ({reason}); trying to connect again"));
+                    note(notes, &format!("lost the connection to the cloud ({reason}); reconnecting"));
                     told = true;
                 }
                 Cut::Lost(_) => {}
@@ -206,9 +206,9 @@ impl Tail {
         }
         let mut response = request.call().map_err(|e| match e {
             ureq::Error::BadUri(_) | ureq::Error::Http(_) | ureq::Error::RequireHttpsOnly(_) => {
-                Cut::Fatal(TailError::Refused { url: self.args.cloud.clone(), reason: e.to_string() })
+                Cut::Fatal(TailError::Refused { url: self.cloud.clone(), reason: e.to_string() })
             }
-            e => Cut::Lost(words(&e, &self.args.cloud)),
+            e => Cut::Lost(words(&e, &self.cloud)),
         })?;
         let status = response.status();
         if status.is_success() {
@@ -217,22 +217,22 @@ impl Tail {
         let mut text = String::new();
         let _ = response.body_mut().as_reader().take(PROBLEM_BYTES_MAX).read_to_string(&mut text);
         let problem: Problem = serde_json::from_str(&text).unwrap_or_default();
-        let reason = problem.detail.unwrap_or_else(|| format!("answered {status}; is this the cloud mode's address?"));
+        let reason = problem.detail.unwrap_or_else(|| format!("the server responded with {status}; check that this is the cloud's address"));
         match status.is_client_error() {
-            true => Err(Cut::Fatal(TailError::Refused { url: self.args.cloud.clone(), reason })),
+            true => Err(Cut::Fatal(TailError::Refused { url: self.cloud.clone(), reason })),
             false => Err(Cut::Lost(reason)),
         }
     }
 
-    /// Prints the events of one connection, to its end.
+    /// Prints the events of one connection until it ends.
     fn print(&self, mut body: impl BufRead, out: &mut dyn Write, notes: &mut dyn Write) -> Cut {
         let (mut line, mut lagged) = (Vec::new(), false);
         loop {
             line.clear();
             match (&mut body).take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
                 Err(e) => return Cut::Lost(e.to_string()),
-                Ok(0) => return Cut::Lost("it closed the connection".to_owned()),
-                Ok(_) if !line.ends_with(b"\n") => return Cut::Lost("it broke off in the middle of a line".to_owned()),
+                Ok(0) => return Cut::Lost("the cloud closed the connection".to_owned()),
+                Ok(_) if !line.ends_with(b"\n") => return Cut::Lost("the stream ended in the middle of a line".to_owned()),
                 Ok(_) => {}
             }
             let text = String::from_utf8_lossy(&line);
@@ -253,7 +253,7 @@ impl Tail {
             if let Some(id) = text.strip_prefix("id: ") {
                 *self.last_id.borrow_mut() = Some(id.to_owned());
             }
-            // Our cloud sends one line of data per event, so a name holds for the next line.
+            // The cloud sends one data line per event, so an event name applies only to the next line.
             lagged = matches!(text, "event: lagged" | "event: dropped");
         }
     }
@@ -268,18 +268,18 @@ impl Tail {
     }
 }
 
-fn url_of(args: &TailArgs) -> String {
+fn url_of(cloud: &str, args: &TailArgs) -> String {
     let filters = [("node", &args.node), ("device", &args.device), ("type", &args.ty), ("lane", &args.lane)];
     let filters = filters.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)));
     let conditions = args.conditions.iter().map(|(path, value)| (path.as_str(), value.as_str()));
     let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
     let query: Vec<String> =
         filters.chain(conditions).map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
-    format!("{}/v1/stream?{}", args.cloud.trim_end_matches('/'), query.join("&"))
+    format!("{cloud}/v1/stream?{}", query.join("&"))
 }
 
 fn note(notes: &mut dyn Write, text: &str) {
-    // Without standard error there is nobody to tell.
+    // A failed write to stderr cannot be reported anywhere.
     let _ = writeln!(notes, "tidegate tail: {text}");
 }
 
@@ -290,9 +290,10 @@ fn skipped(data: &str) -> String {
     }
     match serde_json::from_str(data) {
         Ok(Lagged { skipped: Some(skipped) }) => {
-            format!("{skipped} events were not shown: they come faster than this can take them; a filter would help")
+            format!("skipped {skipped} events that arrived faster than they could be printed; use a filter to reduce the \
+                 rate")
         }
-        _ => "events of the meantime are stored, and not shown here".to_owned(),
+        _ => "events that arrived while disconnected are stored, but not shown here".to_owned(),
     }
 }
 
@@ -343,7 +344,7 @@ impl Event<'_> {
     }
 }
 
-/// Cuts to `width` characters, none of which steers the terminal.
+/// Escapes control characters and truncates the line to `width` characters.
 fn cut(line: &str, width: Option<usize>) -> String {
     let mut shown = tame(line);
     if let Some(width) = width
@@ -361,24 +362,23 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
+    use tidegate_common::security::local_token;
 
     const EVENT: &str = r#"{"node":"press-7","incarnation":"00ff","lane":"alarms","seq":42,"id":"1","source":"s","type":"hot","subject":"dev-1","time":"2026-01-31T12:00:00Z","late":true,"data":{"c":99}}"#;
 
     fn args(cloud: &str) -> TailArgs {
-        let cloud = cloud.to_owned();
         TailArgs {
-            cloud,
             node: Some("press 7".into()),
             device: None,
             ty: None,
             lane: Some("a&b".into()),
             conditions: vec![condition("$.c=9 9").unwrap()],
             json: false,
-            shown: Shown::default(),
+            at: CloudArgs::at(Some(cloud.to_owned()), None, None),
         }
     }
 
-    /// Takes `lines` lines, then nobody reads any more.
+    /// Output that accepts `lines` lines and then behaves like a closed pipe.
     struct Reader {
         text: Vec<u8>,
         lines: usize,
@@ -397,7 +397,7 @@ mod tests {
         }
     }
 
-    /// A cloud that gives each of `answers` to one connection and closes it.
+    /// Starts a fake cloud that sends each of `answers` on its own connection and then closes it.
     fn cloud(answers: Vec<String>) -> (String, std::thread::JoinHandle<Vec<Vec<String>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -431,7 +431,7 @@ mod tests {
         let line = "2026-01-31T12:00:00Z  press-7  alarms 42 (late)  dev-1  hot  {\"c\":99}\n";
         assert_eq!(text, line.repeat(3));
         let notes = String::from_utf8(notes).unwrap();
-        for part in ["5 events were not shown", "the cloud went away", "connected again", "events of the meantime"] {
+        for part in ["skipped 5 events", "lost the connection to the cloud", "reconnected", "while disconnected"] {
             assert!(notes.contains(part), "{notes}");
         }
         let requests = cloud.join().unwrap();
@@ -457,6 +457,20 @@ mod tests {
         assert!(error.to_string().contains("--cloud") && error.exit_code() == 75, "{error}");
         let error = Tail::new(args("no url")).unwrap().follow(&mut Vec::new(), &mut Vec::new()).unwrap_err();
         assert_eq!(error.exit_code(), 64, "{error}");
+    }
+
+    #[test]
+    fn the_configuration_provides_the_address_and_the_token() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, models) = (dir.path().join("cloud.toml"), dir.path().join("models"));
+        let rest = "[[lane]]\nname = \"telemetry\"\n[[sink]]\nkind = \"files\"\n";
+        let text = format!("[http]\nlisten = \"127.0.0.1:8912\"\n[models]\ndir = {models:?}\n{rest}");
+        std::fs::write(&file, text).unwrap();
+        local_token::LocalToken::load(&models);
+        let tail = Tail::new(TailArgs { at: CloudArgs::at(None, Some(file), None), ..args("") }).unwrap();
+        assert_eq!(tail.cloud, "http://127.0.0.1:8912");
+        assert!(tail.token.is_some());
+        assert_eq!(tail.token, local_token::read(&models).unwrap());
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! What one sink has of a lane: which sequences came, and how far each partition was read. A sink keeps it with the
-//! events, in one step, so that neither is ever ahead of the other. [pure]
+//! Records which sequence numbers of a lane a sink has stored, and how far each partition was read. The sink commits
+//! this checkpoint atomically with the events, so neither is ever ahead of the other. [pure]
 
 use std::collections::BTreeMap;
 
@@ -8,25 +8,23 @@ use super::store::{Entry, Position};
 
 const SNAPSHOT_VERSION: u8 = 1;
 
-/// The account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Account {
-    /// Which sequences of which streams came.
     pub audit: Audit,
-    /// Events that came without stream or sequence.
+    /// Number of events that arrived without a stream name or sequence number.
     pub without_stream: u64,
-    /// By partition, the highest message handled: what comes at or below it again was delivered again.
+    /// Highest position handled in each partition. A message at or below it is a redelivery.
     pub through: BTreeMap<u32, Position>,
 }
 
 impl Account {
-    /// Appends everything needed to go on later, as one piece.
+    /// Appends the serialized checkpoint, including all streams, to `out`.
     pub fn save(&self, out: &mut Vec<u8>) {
         self.save_head(out);
         self.audit.snapshot(out);
     }
 
-    /// The same without the streams, for a sink that keeps each of them by itself.
+    /// Serializes the checkpoint without its streams, for sinks that store each stream separately.
     pub fn save_head(&self, out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
         out.extend_from_slice(&self.without_stream.to_le_bytes());
@@ -39,7 +37,7 @@ impl Account {
         }
     }
 
-    /// Reads what [`Account::save`] wrote.
+    /// Parses the output of [`Checkpoint::save`].
     pub fn restore(mut bytes: &[u8]) -> Result<Self, SnapshotError> {
         if take::<1>(&mut bytes)? != [SNAPSHOT_VERSION] {
             return Err(SnapshotError);
@@ -55,7 +53,7 @@ impl Account {
         Ok(Self { audit: Audit::restore(bytes)?, without_stream, through })
     }
 
-    /// Puts together what [`Account::save_head`] and [`Audit::changed`] gave.
+    /// Rebuilds a checkpoint from the outputs of [`Checkpoint::save_head`] and [`LaneAudit::changed`].
     pub fn from_parts(mut head: Vec<u8>, streams: &[Vec<u8>]) -> Result<Self, SnapshotError> {
         Audit::join(streams, &mut head);
         Self::restore(&head)

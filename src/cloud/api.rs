@@ -1,12 +1,12 @@
-//! The HTTP interface for operators.
+//! Serves the cloud's HTTP API for operators.
 //!
 //! ```text
-//! request ─► console?  ─► routes: what is it? ─► access: may he? ─► body ─┬─► here: audit, stream, status, …
-//!                                                                         ├─► control::http: gateways and configuration
-//!            answer ◄─ record: who, what, result (orders only) ◄──────────┼─► models::http
-//!                                                                         └─► replay::http
+//! request ─► console? ─► routes ─► access_control ─► body ─┬─► here: audit, stream, status, …
+//!                                                          ├─► control::http: gateways and configuration
+//!         response ◄─ operator_log (changes only) ◄────────┼─► models::http
+//!                                                          └─► replay::http
 //! ```
-//! `openapi.json` tells whoever uses it all that there is; `openapi` makes it.
+//! The `openapi` module generates `openapi.json`, which describes every route.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -59,26 +59,24 @@ mod record;
 mod routes;
 mod stream;
 
-/// Most connections with requests at once; further ones wait in the kernel's queue. Operators and their dashboards, no devices.
-/// Listeners of the live stream have places of their own.
+/// Maximum number of open API connections. Further ones wait in the kernel's accept queue. Only operators and
+/// dashboards connect, not devices, and live stream subscribers have a separate limit.
 const CONNECTIONS_MAX: usize = 512;
 
-/// Time for a request's head.
+/// Time limit for receiving the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What there is to ask for, for programs.
 const OPENAPI: &str = include_str!("api/openapi.json");
 
-/// Time for answers that are under way when the process ends.
+/// Time that responses in progress get to finish at shutdown.
 const GOOD_BYE: Duration = Duration::from_secs(2);
 
-/// What requests see.
 #[derive(Clone)]
 pub(super) struct Shared {
     pub boards: Arc<[LaneBoard]>,
     pub live: Live,
     pub metrics: Metrics,
-    /// Of connections, and of orders.
+    /// Task group for connections and for requests that change state.
     pub tasks: Tasks,
     pub control: Control,
     pub models: Models,
@@ -89,12 +87,12 @@ pub(super) struct Shared {
     pub record: Record,
 }
 
-/// Takes the address at once, so that a taken port is known before anything slow starts.
+/// Binds the API's address early, so that a port in use is reported before any slow startup work.
 pub fn bind(config: &Http) -> Result<Bound, BindError> {
     Bound::bind("HTTP", "http.listen", config.listen)
 }
 
-/// Answers on `listener` until the group stops.
+/// Serves requests on `listener` until the task group stops.
 pub(super) fn serve(listener: Bound, shared: Shared) {
     let group = shared.tasks.clone();
     group.clone().spawn("cloud api", async move {
@@ -114,31 +112,30 @@ async fn connected(stream: TcpStream, from: IpAddr, place: Place, shared: Shared
         Some(tls) => match tls.accept(stream, HEADER_TIMEOUT).await {
             Ok((stream, certificate)) => {
                 let certificate = certificate.and_then(|leaf| digest(&SHA256, &leaf).as_ref().try_into().ok());
-                // In a place of its own: it is larger, and others need no room for it.
+                // Boxed because the TLS future is larger, and plain connections should not pay for that.
                 Box::pin(connection_of(stream, Peer { from, certificate }, shared, held.clone())).await;
             }
-            Err(error) => return tracing::debug!(%from, %error, "no connection by TLS"),
+            Err(error) => return tracing::debug!(%from, %error, "TLS handshake failed"),
         },
     }
     held.hand_over(&group).await;
 }
 
-/// Who is at the other end.
 #[derive(Clone, Copy)]
 struct Peer {
     from: IpAddr,
-    /// SHA-256 of its certificate, which TLS has verified.
+    /// SHA-256 of the client certificate, which the TLS handshake has verified.
     certificate: Option<[u8; 32]>,
 }
 
-/// One connection, to its end, or until it is handed over.
+/// Serves one connection until it closes or is handed over to the live stream.
 async fn connection_of<S>(stream: S, peer: Peer, shared: Shared, held: Held)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let stopping = shared.tasks.stopping().clone();
     let mut server = http1::Builder::new();
-    // It runs from the moment a head may come, so it also ends connections on which nobody says anything.
+    // The timer starts as soon as a request may arrive, so it also closes idle connections.
     server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let service = TowerToHyperService::new(warp::service(routes(shared, peer, held)));
     let mut connection = std::pin::pin!(server.serve_connection(TokioIo::new(stream), service).with_upgrades());
@@ -157,7 +154,7 @@ where
     }
 }
 
-/// Everything goes through one route, so that no rejection of warp's, which would be answered as plain text, is left.
+/// Builds a single catch-all route, because warp would answer its own rejections in plain text.
 fn routes(
     shared: Shared,
     peer: Peer,
@@ -175,7 +172,7 @@ fn routes(
             }
         },
     );
-    // None of these filters rejects anything; their types say that they could.
+    // These filters never reject a request, but their types allow it.
     let refuse = |_| async { Ok(Problem::new(StatusCode::BAD_REQUEST, "the request cannot be read").response()) };
     answered.recover(refuse).unify()
 }
@@ -190,15 +187,14 @@ struct Request {
     held: Held,
 }
 
-/// A request that may be answered.
+/// A request that has passed routing and access control.
 pub(super) struct Asked<'r> {
-    /// Its method, GET for HEAD.
+    /// The HTTP method, with HEAD mapped to GET.
     pub method: &'static str,
-    /// The segments of its path without the version.
+    /// Path segments without the version prefix.
     pub path: &'r [&'r str],
-    /// Its parameters.
     pub query: &'r Query,
-    /// Whose it is; of orders always somebody's.
+    /// Name of the operator. Never empty for a request that changes state.
     pub by: &'r str,
 }
 
@@ -218,7 +214,8 @@ async fn respond<B: Buf + Send + 'static>(
     let query = Query::parse(&request.query)?;
     query.only(route.query)?;
     let tasks = shared.tasks.clone();
-    // In a place of its own: what some orders hold is too much for the stack of a thread, and listeners need none of it.
+    // Boxed because some handlers' futures are too large for a thread's stack, and stream subscribers do not need that
+    // memory.
     let answered = Box::pin(async move {
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
         let asked = Asked { method: route.method, path: &path, query: &query, by: &by };
@@ -231,16 +228,18 @@ async fn respond<B: Buf + Send + 'static>(
     if route.method == "GET" {
         return answered.await;
     }
-    // In a task of its own: hyper drops an answer that is being made once the client has gone, and no order ends half-way.
+    // Run changes in a separate task. hyper drops the response future when the client disconnects, and a change must
+    // not stop halfway.
     let (tell, told) = oneshot::channel();
     let order = async move {
-        // The client may have gone.
+        // The client may have disconnected.
         let _ = tell.send(answered.await);
     };
     tasks.spawn_contained("order", until_the_end(tasks.stopping().clone(), order));
     told.await.unwrap_or_else(|_| {
         let text =
-            "this process ends, or failed, before it was known what the order came to: look before you give it again";
+            "the process stopped or failed before the result of the request was known; check the current state \
+             before you retry";
         Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text))
     })
 }
@@ -279,8 +278,14 @@ fn get(shared: &Shared, request: &Request, asked: &Asked<'_>) -> Result<warp::re
         ["stream"] => stream::answer(shared, request, asked),
         ["status"] => Ok(json(StatusCode::OK, &Status::of(shared))),
         ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
-        ["orders"] => Ok(json(StatusCode::OK, &shared.record.newest(asked.query.limit()?)?)),
-        // Alive means that it answers: a cloud whose broker is away must not be restarted for it.
+        [name @ ("operator-log" | "orders")] => {
+            if *name == "orders" {
+                static LOGGED: std::sync::Once = std::sync::Once::new();
+                LOGGED.call_once(|| tracing::warn!("a client requested the deprecated route /v1/orders; use /v1/operator-log"));
+            }
+            Ok(json(StatusCode::OK, &shared.record.newest(asked.query.limit()?)?))
+        }
+        // Liveness ignores the broker: a broker outage must not get the cloud process restarted.
         ["healthz"] => Ok(json(StatusCode::OK, &serde_json::json!({"status": "alive"}))),
         ["readyz"] => ready(shared),
         ["metrics"] => metrics_text(shared),
@@ -289,12 +294,13 @@ fn get(shared: &Shared, request: &Request, asked: &Asked<'_>) -> Result<warp::re
     }
 }
 
-/// The answer to what the table of routes has and nobody answers: there is none, as a test of the whole interface shows.
+/// Returns a 404 for a route that is in the route table but has no handler. A test of the whole API checks that no such
+/// route exists.
 pub(super) fn nothing_there(asked: &Asked<'_>) -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, format!("nothing answers {} of {}", asked.method, asked.path.join("/")))
+    Problem::new(StatusCode::NOT_FOUND, format!("no handler for {} {}", asked.method, asked.path.join("/")))
 }
 
-/// `/v1/status`.
+/// Response body of `/v1/status`.
 #[derive(Serialize)]
 struct Status {
     ready: bool,
@@ -346,7 +352,7 @@ fn lane_exists(shared: &Shared, lane: Option<&str>) -> Result<(), Problem> {
             lanes.dedup();
             Err(Problem::new(
                 StatusCode::NOT_FOUND,
-                format!("there is no lane {name:?}; there are {}", lanes.join(", ")),
+                format!("unknown lane {name:?}; the lanes are {}", lanes.join(", ")),
             ))
         }
         _ => Ok(()),

@@ -1,8 +1,8 @@
-//! Whether everything arrived: per stream, which sequences came, which came twice, which are missing,
-//! and whether any came late. Also what removes duplicates. [pure]
+//! Tracks, per stream, which sequence numbers arrived, were duplicated, are missing or came out of order. The result
+//! also drives deduplication. [pure]
 //!
-//! One audit covers all partitions of a lane, because a stream's sequences are spread over them by key:
-//! only together are they contiguous. The order of a stream is kept, and checked, per partition.
+//! One audit covers all partitions of a lane. A stream's events are spread over the partitions by key, so its sequence
+//! numbers are only contiguous across all of them. Order is preserved and checked per partition.
 
 use std::collections::HashMap;
 
@@ -10,99 +10,100 @@ use super::intervals::{Intervals, Outcome};
 use super::losses::{self, LOSSES_MAX, Loss, REASON_BYTES_MAX};
 use super::recent::Recent;
 
-/// Most streams one lane's audit keeps. A gateway has one per lane and life, so this is ten times the fleet
-/// we design for; it bounds memory against a producer that invents names. Of others nothing is audited, and only [`Recent`] tells what came twice.
+/// Maximum number of streams in one lane's audit. A gateway has one stream per lane and incarnation, so this is ten
+/// times the fleet size we design for. The limit bounds memory if a producer invents stream names. Further streams are
+/// not audited, and only [`DedupCache`] detects their duplicates.
 pub const STREAMS_MAX: usize = 100_000;
 
-/// Most of them that one gateway has. It begins another one whenever its outbox is made anew: one that loses its disk at each start
-/// must not use up those of all others.
+/// Maximum number of audited streams per gateway. Each new outbox starts a new stream, and a gateway that loses its
+/// disk at every start must not use up the slots of the others.
 const STREAMS_OF_NODE_MAX: usize = 1_000;
 
-/// Most intervals that the streams of a lane have together, of some 60 bytes each: a producer can leave a gap behind every event, and a hundred
-/// thousand of these are a few kilobytes on their way.
+/// Maximum number of intervals (about 60 bytes each) across all streams of a lane. A producer can leave a gap after
+/// every event, and 100,000 such events take only a few kilobytes on the wire.
 const INTERVALS_MAX: usize = 2 << 20;
 
-/// Beyond that a stream gets no more than so many: two or three are usual.
+/// Maximum number of intervals per stream once [`INTERVALS_MAX`] is reached. Two or three are typical.
 const INTERVALS_FAIR: usize = 16;
 
-/// Longest stream name that is looked at: two names of 64 and one of 32 characters, with room.
+/// Maximum length of an audited stream name, in bytes. It fits two names of 64 characters and one of 32, with a margin.
 pub const STREAM_BYTES_MAX: usize = 256;
 
-/// Most partitions of a lane whose order is checked; Pulsar's own default limit is 0 (none), users have tens.
+/// Maximum number of partitions per lane whose order is checked. Pulsar sets no limit by default (0), and users
+/// typically have tens.
 const PARTITIONS_MAX: usize = 1024;
 
-/// 1 had no losses; it is still read.
+/// Version of the snapshot format. Version 1, which has no losses, can still be read.
 const SNAPSHOT_VERSION: u8 = 2;
 
-/// What to do with an event.
+/// Deduplication result for one event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It came for the first time: store it.
+    /// The event arrived for the first time and must be stored.
     New,
-    /// It is stored already.
+    /// The event is already stored.
     Duplicate,
-    /// It cannot be told (a limit was reached): store it.
+    /// A limit prevents the duplicate check, so the event is stored anyway.
     Unchecked,
 }
 
-/// Where an event came from.
+/// Where and when an event arrived in Pulsar.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
-    /// Partition of the lane's topic.
     pub partition: u32,
-    /// When the broker took it, in ms since 1970.
+    /// Time at which the broker accepted the event, in Unix milliseconds.
     pub at_ms: i64,
-    /// The broker delivers this very message again (it was not acknowledged in time):
-    /// it is not a duplicate in the topic, and not counted as one.
+    /// Whether the broker is redelivering a message that was not acknowledged in time. A redelivery is not counted as a
+    /// duplicate.
     pub again: bool,
 }
 
-/// One stream in numbers.
+/// Audit counters of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// Lowest sequence that came (and is still known singly).
+    /// Lowest sequence number received that is still tracked individually.
     pub first: u64,
-    /// Highest sequence that came.
+    /// Highest sequence number received.
     pub last: u64,
-    /// Different sequences that came.
+    /// Number of distinct sequence numbers received.
     pub delivered: u64,
-    /// Sequences that the gateway has given, as far as it is known here: those that came, were lost, or are missing.
+    /// Number of sequence numbers that the gateway is known to have assigned: delivered, lost or missing.
     pub acknowledged: u64,
-    /// Sequences that did not come and that the gateway has reported lost.
+    /// Number of events that did not arrive and that the gateway reported as lost.
     pub lost: u64,
-    /// The same by the gateway's reasons.
+    /// Lost events, broken down by the reason that the gateway reported.
     pub lost_reasons: Vec<(Box<str>, u64)>,
-    /// Sequences that did not come, and nobody says why.
+    /// Number of events that did not arrive and that no loss report explains.
     pub missing: u64,
-    /// The lowest of the gaps that these leave.
+    /// The lowest ranges of missing sequence numbers, at most [`RANGES_MAX`].
     pub missing_ranges: Vec<(u64, u64)>,
-    /// Messages of the topic that repeated an earlier one.
+    /// Number of messages in the topic that duplicated an earlier one.
     pub duplicates_removed: u64,
-    /// New sequences that came after a higher one of the same stream and partition.
+    /// Number of new events that arrived after a higher sequence number of the same stream and partition.
     pub order_violations: u64,
-    /// Stored without knowing whether they are new; see [`Intervals::floor`].
+    /// Number of events stored without a duplicate check. See [`Intervals::floor`].
     pub unchecked: u64,
-    /// When the broker took the first and the last event, in ms since 1970.
+    /// Time at which the broker accepted the first event, in Unix milliseconds. `last_ms` is that of the last event.
     pub first_ms: i64,
-    /// See `first_ms`.
     pub last_ms: i64,
 }
 
-/// Most gaps a [`Summary`] lists: enough to act on, small enough for thousands of streams in one answer.
+/// Maximum number of gaps listed in a [`Summary`]. This is enough to act on, and keeps a response with thousands of
+/// streams small.
 pub const RANGES_MAX: usize = 16;
 
-/// All streams of one lane.
+/// Delivery audit of all streams of one lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Audit {
     names: HashMap<Box<str>, usize>,
-    /// How many streams each gateway has.
+    /// Number of streams per gateway.
     nodes: HashMap<Box<str>, usize>,
     streams: Vec<StreamAudit>,
-    /// Of all streams.
+    /// Total number of intervals across all streams.
     intervals: usize,
-    /// Indices of the streams that changed since [`Audit::take_changed`].
+    /// Indices of the streams that changed since the last [`LaneAudit::take_changed`].
     changed: Vec<usize>,
-    /// Of streams that found no room; in no snapshot.
+    /// Duplicate detection for streams beyond the audit's limits. Not part of snapshots.
     recent: Recent,
 }
 
@@ -115,20 +116,20 @@ struct StreamAudit {
     unchecked: u64,
     first_ms: i64,
     last_ms: i64,
-    /// Highest sequence per partition.
+    /// Highest sequence number seen in each partition.
     highest: Vec<(u32, u64)>,
-    /// What the gateway says that it has lost, by first sequence.
+    /// Losses that the gateway reported, sorted by first sequence number.
     losses: Vec<Loss>,
     changed: bool,
 }
 
-/// A snapshot that cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the audit's snapshot is not one this Tidegate can read (its version is {SNAPSHOT_VERSION})")]
+#[error("the audit snapshot is corrupt or has an unsupported version (this Tidegate supports up to version \
+     {SNAPSHOT_VERSION})")]
 pub struct SnapshotError;
 
 impl Audit {
-    /// Notes that sequence `seq` of `stream` arrived, and says what to do with it.
+    /// Records the arrival of sequence number `seq` of `stream`, and returns whether the event is new.
     pub fn observe(&mut self, stream: &str, seq: u64, arrival: Arrival) -> Verdict {
         let Some(index) = self.index(stream, arrival.at_ms) else {
             let is_known = stream.len() <= STREAM_BYTES_MAX && self.recent.observe(stream, seq);
@@ -146,8 +147,9 @@ impl Audit {
         verdict
     }
 
-    /// Notes what the gateway says that it has lost of `stream` since the beginning; whether that is news. It never becomes
-    /// less: what was said earlier comes later where reports are read again.
+    /// Records a gateway's cumulative loss report for `stream`, and returns whether it adds new losses.
+    ///
+    /// The total never decreases, because an older report can arrive after a newer one when reports are read again.
     pub fn report(&mut self, stream: &str, losses: Vec<Loss>, at_ms: i64) -> bool {
         let sum = |losses: &[Loss]| losses.iter().fold(0_u64, |sum, loss| sum.saturating_add(loss.events));
         let Some(index) = self.index(stream, at_ms) else { return false };
@@ -158,7 +160,7 @@ impl Audit {
         is_news
     }
 
-    /// The place of `stream`, which is made if there is room.
+    /// Returns the index of `stream`, adding the stream if the limits allow it.
     fn index(&mut self, stream: &str, at_ms: i64) -> Option<usize> {
         if let Some(&index) = self.names.get(stream) {
             return Some(index);
@@ -182,7 +184,7 @@ impl Audit {
         entry
     }
 
-    /// Every stream that changed since the last call, by name.
+    /// Returns the name and summary of every stream that changed since the last call.
     pub fn take_changed(&mut self) -> impl Iterator<Item = (&str, Summary)> {
         let changed = std::mem::take(&mut self.changed);
         for &index in &changed {
@@ -191,7 +193,7 @@ impl Audit {
         changed.into_iter().map(|index| (&*self.streams[index].name, self.streams[index].summary()))
     }
 
-    /// The same as [`Audit::take_changed`] gives next, each stream with its part of a snapshot.
+    /// Returns the streams that [`LaneAudit::take_changed`] would return next, each with its serialized state.
     pub fn changed(&self) -> impl Iterator<Item = (&str, Summary, Vec<u8>)> {
         self.changed.iter().map(|&index| {
             let (stream, mut part) = (&self.streams[index], Vec::new());
@@ -200,19 +202,18 @@ impl Audit {
         })
     }
 
-    /// Appends the snapshot that these parts make.
+    /// Combines serialized streams into one snapshot and appends it to `out`.
     pub fn join(parts: &[Vec<u8>], out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
         put(out, parts.len() as u64);
         parts.iter().for_each(|part| out.extend_from_slice(part));
     }
 
-    /// Every stream, by name.
     pub fn summaries(&self) -> impl Iterator<Item = (&str, Summary)> {
         self.streams.iter().map(|s| (&*s.name, s.summary()))
     }
 
-    /// Appends everything needed to go on later.
+    /// Appends a snapshot of all streams to `out`.
     pub fn snapshot(&self, out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
         put(out, self.streams.len() as u64);
@@ -221,7 +222,7 @@ impl Audit {
         }
     }
 
-    /// Reads what [`Audit::snapshot`] wrote; `bytes` must hold nothing else.
+    /// Parses the output of [`LaneAudit::snapshot`]. Trailing bytes are an error.
     pub fn restore(mut bytes: &[u8]) -> Result<Self, SnapshotError> {
         let (&version, rest) = bytes.split_first().ok_or(SnapshotError)?;
         bytes = rest;
@@ -242,7 +243,7 @@ impl Audit {
     }
 }
 
-/// The gateway of `node.incarnation.lane`.
+/// Returns the node ID from a stream name of the form `node.incarnation.lane`.
 fn node_of(stream: &str) -> &str {
     stream.split_once('.').map_or(stream, |(node, _)| node)
 }
@@ -254,7 +255,8 @@ impl StreamAudit {
                 self.duplicates += u64::from(!arrival.again);
                 return Verdict::Duplicate;
             }
-            // It was taken when it came first: nothing before what is taken is passed over (cloud::joint).
+            // A redelivered event was stored on its first delivery, because entries are accepted without gaps (see
+            // `contiguity`).
             Outcome::Forgotten if arrival.again => return Verdict::Duplicate,
             Outcome::Forgotten => {
                 self.seen.count_forgotten();
@@ -263,7 +265,7 @@ impl StreamAudit {
             }
             Outcome::New => {}
         }
-        // A loss can be known before the first event.
+        // A loss report can create the stream before its first event arrives.
         self.first_ms = if self.seen.count() == 1 { arrival.at_ms } else { self.first_ms.min(arrival.at_ms) };
         self.last_ms = self.last_ms.max(arrival.at_ms);
         match self.highest.iter().position(|(p, _)| *p == arrival.partition) {
@@ -424,7 +426,7 @@ mod tests {
         Arrival { partition, at_ms: 5, again: false }
     }
 
-    /// What the audit should find, by keeping everything.
+    /// Reference model of the audit that keeps every sequence number.
     #[derive(Default)]
     struct Model {
         seen: BTreeMap<String, BTreeSet<u64>>,
@@ -530,7 +532,7 @@ mod tests {
         audit.snapshot(&mut bytes);
         let again = Audit::restore(&bytes).unwrap();
         assert_eq!(of(&again), Some((7, 3, 3, 1)));
-        // The first version had no losses.
+        // Version 1 of the snapshot format had no losses.
         let mut audit = Audit::default();
         audit.observe("a.b.c", 1, arrival(0));
         let mut bytes = Vec::new();
@@ -548,7 +550,7 @@ mod tests {
         assert_eq!(audit.summaries().next().unwrap().1.duplicates_removed, 0);
     }
 
-    /// One partition was read far ahead of another, and then a process ended.
+    /// One partition was read far ahead of another, and then the process stopped.
     #[test]
     fn a_redelivery_is_removed_where_single_numbers_are_forgotten() {
         let mut audit = Audit::default();
@@ -581,7 +583,7 @@ mod tests {
             audit.streams[audit.names[stream]].seen.intervals()
         };
         assert_eq!(leave_gaps(&mut audit, "good.b.c"), 100);
-        // Others have left the rest.
+        // Other streams have used up the remaining intervals.
         audit.intervals = INTERVALS_MAX;
         for n in 0..10 {
             assert_eq!(leave_gaps(&mut audit, &format!("odd.{n}.c")), INTERVALS_FAIR);

@@ -1,4 +1,4 @@
-//! What the lanes say of themselves, each in each sink, for the interface: written by consumers and stores, read by requests.
+//! Holds the status of each lane in each sink. Consumers and lane writers update it, and the API reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ pub struct LaneBoard {
     name: Arc<str>,
     sink: Arc<str>,
     clock: Clock,
-    /// Told when a gateway has reported losses.
+    /// Notified when a gateway reports losses.
     told: Arc<Notify>,
     inner: Arc<Mutex<Inner>>,
 }
@@ -26,79 +26,73 @@ pub struct LaneBoard {
 struct Inner {
     partitions: Option<u32>,
     connected: BTreeSet<u32>,
-    /// By the part that has it: `topic`, `partition 0`, the name of the sink.
+    /// Current problems by component: `topic`, `partition 0`, or the name of the sink.
     problems: BTreeMap<String, Problem>,
     last_problem: Option<Problem>,
-    /// The account was read from the sink.
+    /// Whether the checkpoint has been loaded from the sink.
     is_read: bool,
-    /// Another process stores the lane.
+    /// Whether another process stores the lane.
     is_elsewhere: bool,
     streams: BTreeMap<Box<str>, Summary>,
-    /// What gateways have reported lost, until the store takes it into its account.
+    /// Loss reports from gateways that the lane writer has not yet added to its checkpoint.
     reported: BTreeMap<Box<str>, Vec<Loss>>,
-    /// What it has taken of that and not committed yet.
+    /// Loss reports that are in the lane writer's checkpoint but not committed yet.
     uncommitted: BTreeMap<Box<str>, Vec<Loss>>,
     without_stream: u64,
     missing: u64,
 }
 
-/// Something that does not work now, or did not.
+/// A current or past failure of one of a lane's components.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// What it is, and the way out.
+    /// Description of the failure and its remedy.
     pub text: String,
-    /// Since when, in ms since 1970.
+    /// Start of the failure, in Unix milliseconds.
     pub since_ms: i64,
 }
 
-/// A lane, as the interface shows it.
+/// Status of a lane in one sink, as returned by the API.
 #[derive(Clone, Debug, Serialize)]
 pub struct LaneStatus {
-    /// Its name.
     pub lane: String,
-    /// Where it is stored.
     pub sink: String,
-    /// Everything works.
+    /// Whether the lane has no blocking problem, and is either fully connected or on standby.
     pub ready: bool,
-    /// Another process stores it; this one takes over when that ends.
+    /// Whether another process stores the lane. This process takes over when the other one exits.
     pub standby: bool,
-    /// Partitions of its topic; absent until they are known.
+    /// Number of partitions of the lane's topic, or `None` until it is known.
     pub partitions: Option<u32>,
-    /// Partitions that are being consumed.
+    /// Number of partitions that are being consumed.
     pub connected: usize,
-    /// What does not work, by part.
+    /// Current problems by component.
     pub problems: BTreeMap<String, Problem>,
-    /// The last problem, kept after it went away.
+    /// The most recent problem, even if it has been resolved.
     pub last_problem: Option<Problem>,
 }
 
 impl LaneBoard {
-    /// The board of `lane` in the sink of this name.
     pub fn new(lane: &str, sink: &str, clock: Clock) -> Self {
         Self { name: lane.into(), sink: sink.into(), clock, told: Arc::default(), inner: Arc::default() }
     }
 
-    /// Another board for the same lane, which nobody looks at.
+    /// Returns a separate monitor for the same lane that the API does not show.
     pub fn unseen(&self) -> Self {
         Self::new(&self.name, &self.sink, self.clock.clone())
     }
 
-    /// The sink's name.
     pub fn sink(&self) -> &str {
         &self.sink
     }
 
-    /// The lane's name.
     pub fn lane(&self) -> &Arc<str> {
         &self.name
     }
 
-    /// The topic has so many partitions.
     pub fn partitions(&self, partitions: u32) {
         self.lock().partitions = Some(partitions);
     }
 
-    /// A partition is, or is no more, being consumed.
+    /// Records whether `partition` is being consumed.
     pub fn connected(&self, partition: u32, connected: bool) {
         let mut inner = self.lock();
         if connected {
@@ -108,12 +102,12 @@ impl LaneBoard {
         }
     }
 
-    /// Whether any partition is being consumed.
+    /// Returns whether at least one partition is being consumed.
     pub fn is_connected(&self) -> bool {
         !self.lock().connected.is_empty()
     }
 
-    /// `part` does not work. Logged when it is news.
+    /// Records a problem of the component `part`, and logs it if the text has changed.
     pub fn problem(&self, part: &str, text: String) {
         let mut inner = self.lock();
         if inner.problems.get(part).is_some_and(|p| p.text == text) {
@@ -126,20 +120,20 @@ impl LaneBoard {
         inner.problems.insert(part.to_owned(), problem);
     }
 
-    /// Something was wrong and holds up nothing.
+    /// Logs and records a problem that does not block the lane.
     pub fn remark(&self, text: String) {
         tracing::warn!(lane = &*self.name, sink = &*self.sink, "{text}");
         self.lock().last_problem = Some(Problem { text, since_ms: self.clock.unix_ms() });
     }
 
-    /// `part` works.
+    /// Clears the problem of the component `part`, if it has one.
     pub fn solved(&self, part: &str) {
         if self.lock().problems.remove(part).is_some() {
-            tracing::info!(lane = &*self.name, sink = &*self.sink, part, "works again");
+            tracing::info!(lane = &*self.name, sink = &*self.sink, part, "the lane has recovered from an earlier error");
         }
     }
 
-    /// A gateway says what it has lost of `stream` since the beginning.
+    /// Queues a gateway's cumulative loss report for `stream` and wakes the lane writer.
     pub fn report(&self, stream: &str, losses: Vec<Loss>) {
         let mut inner = self.lock();
         if inner.reported.len() < STREAMS_MAX {
@@ -148,12 +142,12 @@ impl LaneBoard {
         }
     }
 
-    /// Waits until gateways have reported losses.
+    /// Waits until a gateway reports losses.
     pub async fn reported(&self) {
         self.told.notified().await;
     }
 
-    /// Takes over what they have reported into `audit`; whether that is news.
+    /// Moves the queued loss reports into `audit`, and returns whether any of them added new losses.
     pub fn settle(&self, audit: &mut Audit) -> bool {
         let (mut reported, now) = (std::mem::take(&mut self.lock().reported), self.clock.unix_ms());
         reported.retain(|stream, losses| audit.report(stream, losses.clone(), now));
@@ -162,12 +156,13 @@ impl LaneBoard {
         is_news
     }
 
-    /// The account with all that was taken over is kept.
+    /// Forgets the applied loss reports once the checkpoint that contains them is committed.
     pub fn committed(&self) {
         self.lock().uncommitted.clear();
     }
 
-    /// A store begins with the account of the last commit: what was taken over since is to be taken again. Gateways repeat it hourly only.
+    /// Requeues the loss reports that were applied but not committed, when a lane writer restarts from the last commit.
+    /// Gateways repeat their reports only once an hour.
     pub fn begin_again(&self) {
         let mut inner = self.lock();
         for (stream, losses) in std::mem::take(&mut inner.uncommitted) {
@@ -178,7 +173,7 @@ impl LaneBoard {
         }
     }
 
-    /// These streams stand so, on disk. Returns the lane's missing sequences.
+    /// Updates the summaries of committed streams, and returns the lane's total number of missing events.
     pub fn streams<'a>(&self, changed: impl Iterator<Item = (&'a str, Summary)>, without_stream: u64) -> u64 {
         let mut inner = self.lock();
         inner.is_read = true;
@@ -197,7 +192,8 @@ impl LaneBoard {
         inner.missing
     }
 
-    /// Says which process stores the lane. While another one does, nothing that was wrong here holds it up.
+    /// Records whether another process stores the lane. Entering standby clears all local problems except those of the
+    /// bucket.
     pub fn stored_elsewhere(&self, is_elsewhere: bool) {
         let mut inner = self.lock();
         let was_elsewhere = std::mem::replace(&mut inner.is_elsewhere, is_elsewhere);
@@ -207,35 +203,33 @@ impl LaneBoard {
         drop(inner);
         let (lane, sink) = (&*self.name, &*self.sink);
         match (was_elsewhere, is_elsewhere) {
-            (false, true) => tracing::info!(lane, sink, "another process stores the lane; this one waits for its end"),
-            (true, false) => tracing::info!(lane, sink, "this process stores the lane now"),
+            (false, true) => tracing::info!(lane, sink, "another process stores the lane; this process is on standby"),
+            (true, false) => tracing::info!(lane, sink, "this process has taken over storing the lane"),
             _ => {}
         }
     }
 
-    /// Whether another process stores the lane.
     pub fn is_elsewhere(&self) -> bool {
         self.lock().is_elsewhere
     }
 
-    /// Why nothing is known of the streams: the sink was not opened yet.
+    /// Returns why the audit is unavailable, or `None` once the checkpoint has been loaded from the sink.
     pub fn unread(&self) -> Option<String> {
         let inner = self.lock();
         if inner.is_read {
             return None;
         }
         let problem = inner.problems.iter().find(|(part, _)| part.starts_with(&*self.sink));
-        Some(problem.map_or_else(|| "it is being opened".to_owned(), |(_, problem)| problem.text.clone()))
+        Some(problem.map_or_else(|| "the sink is still being opened".to_owned(), |(_, problem)| problem.text.clone()))
     }
 
-    /// The streams that `wanted` says, and the number of events without one.
+    /// Returns the streams whose names match `wanted`, and the number of events without a stream.
     pub fn audit(&self, wanted: impl Fn(&str) -> bool) -> (Vec<(Box<str>, Summary)>, u64) {
         let inner = self.lock();
         let streams = inner.streams.iter().filter(|(name, _)| wanted(name));
         (streams.map(|(name, summary)| (name.clone(), summary.clone())).collect(), inner.without_stream)
     }
 
-    /// The lane, as the interface shows it.
     pub fn status(&self) -> LaneStatus {
         let inner = self.lock();
         let connected = inner.connected.len();

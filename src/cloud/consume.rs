@@ -1,15 +1,17 @@
-//! Reads one partition of a lane's topic, in order, and acknowledges what the store has stored.
+//! Consumes one partition of a lane's topic in order, and acknowledges entries once the lane writer has committed them.
 //!
-//! What Pulsar does (4.0.7), and this file is built around:
-//! - An acknowledgement of one message of a batch is one of the whole entry. So only whole entries are acknowledged, cumulatively, which a Failover
-//!   subscription allows, and only after all of their messages are on disk.
-//! - Of several consumers with a Failover subscription the broker divides the partitions of a topic among those of the lowest priority
-//!   level. Every process draws another one for each lane, so that one has all partitions of it: an audit is of a whole lane.
-//! - After a reconnect the broker delivers again what was not acknowledged, while earlier copies may still wait
-//!   here: the store removes them.
-//! - The broker may pass over messages: see [`Joint`]. If they were the last ones, nothing shows it, so a quiet one is asked to go back to what is
-//!   not acknowledged.
-//! - It takes whatever anybody sends who may write to the topic. What cannot be read is passed over at once.
+//! The design follows from this behavior of Pulsar 4.0.7:
+//! - Acknowledging one message of a batch acknowledges the whole entry. So only whole entries are acknowledged, after
+//!   all their messages are on disk. Acknowledgments are cumulative, which a Failover subscription allows.
+//! - With several consumers on a Failover subscription, the broker divides the partitions among those with the lowest
+//!   priority level. Each process picks a random level per lane, so that one process gets all partitions, as the audit
+//!   requires.
+//! - After a reconnect, the broker redelivers unacknowledged messages while earlier copies may still be queued here.
+//!   The lane writer removes the duplicates.
+//! - The broker may skip messages (see [`ContiguityTracker`]). Skipped messages at the end of the topic leave no trace,
+//!   so an idle consumer requests redelivery of everything unacknowledged.
+//! - The broker accepts any payload from a client with write access to the topic. Unreadable entries are skipped
+//!   immediately.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +24,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::board::LaneBoard;
-use super::control::wire::{Came, Cluster, Consumer, Place, Pump};
+use super::control::wire::{Came, Cluster, Consumer, Position as TopicPosition, Pump};
 use super::gap::{self, Gap, GapError};
 use super::joint::Joint;
 use super::meters::Meters;
@@ -33,73 +35,70 @@ use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_config::cloud;
 
-/// Messages the broker may send ahead, per partition. Two batches of a gateway: one arrives while the other is
-/// taken apart.
+/// Number of messages that the broker may prefetch per partition. This is two gateway batches, so one can arrive while
+/// the other is unpacked.
 const PERMITS: u32 = 2000;
 
-/// About the most messages and bytes handed to the store at once: an entry is not divided.
+/// Approximate maximum size of a chunk for the lane writer, in messages and in bytes. An entry is never split.
 const CHUNK_MESSAGES: usize = 500;
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A partition of which nothing came for so long is asked for what the broker may have passed over.
+/// Idle time after which a consumer requests redelivery, in case the broker skipped the last entries.
 const QUIET: Duration = Duration::from_secs(10);
 
-/// Time for a consumer to say good-bye.
+/// Time limit for the broker to confirm that a consumer is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time for the last commit at the end of the process; its acknowledgements are sent after it.
+/// Time limit for the final commit at shutdown, whose acknowledgments are sent afterward.
 const LAST_COMMIT: Duration = Duration::from_secs(10);
 
-/// Why a lane is read.
+/// Whether a lane is consumed for storage or only for the live stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// To be stored, from where the subscription stands. Of several processes the one with the lowest number has the lane.
+    /// Stores events, starting at the subscription's position. The process with the lowest priority level gets the
+    /// lane.
     Store(i32),
-    /// To be shown, from now on; nothing is left of it at the broker.
+    /// Feeds the live stream with new events, using a non-durable subscription.
     Show,
 }
 
 impl Purpose {
-    /// To store it, if no other process does.
+    /// Returns [`Purpose::Store`] with a random priority level.
     pub fn store() -> Self {
         Self::Store((random::bits() >> 33) as i32)
     }
 }
 
-/// What all partitions of a lane share.
+/// Settings and handles shared by the consumers of all partitions of a lane.
 #[derive(Clone)]
 pub struct Lane {
-    /// Where Pulsar is.
     pub pulsar: cloud::Pulsar,
-    /// Why it is read.
     pub purpose: Purpose,
-    /// The lane's topic.
     pub topic: String,
-    /// What it says of itself.
     pub board: LaneBoard,
-    /// What it counts.
     pub meters: Meters,
-    /// The process ends.
+    /// Canceled when the process shuts down.
     pub stopping: CancellationToken,
-    /// The store failed.
+    /// Canceled when the lane writer fails.
     pub store_failed: CancellationToken,
 }
 
-/// Why a consumer has to be made again.
+/// An error that ends a consumer's session.
 #[derive(Debug, thiserror::Error)]
 enum ConsumeError {
     #[error("cannot subscribe to {topic} as {subscription}: {reason}")]
     Subscribe { topic: String, subscription: String, reason: String },
-    #[error("cannot read what Pulsar has passed over: {0}")]
+    #[error("cannot read the entries that Pulsar skipped: {0}")]
     Gap(#[from] GapError),
-    #[error("the subscription to {topic} broke: {reason}")]
+    #[error("the subscription to {topic} was interrupted: {reason}")]
     Broken { topic: String, reason: String },
-    /// Said by the store itself, to everybody.
-    #[error("the store has failed")]
+    /// The lane writer reports its own failure, so consumers exit without logging it.
+    #[error("the lane writer has failed")]
     StoreFailed,
 }
 
-/// Reads partition `index` into `chunks`, which hold everything up to `through`, until the process ends or the store fails.
+/// Consumes partition `index` into `chunks` until the process stops or the lane writer fails. Messages up to `through`
+/// are already stored.
 pub async fn partition(lane: Lane, index: u32, through: Option<Position>, chunks: mpsc::Sender<Chunk>) {
     let mut reader = Reader::new(lane, index, through, chunks);
     let part = format!("partition {index}");
@@ -114,7 +113,7 @@ pub async fn partition(lane: Lane, index: u32, through: Option<Position>, chunks
         match ended {
             Ok(()) | Err(ConsumeError::StoreFailed) => return,
             Err(e) => {
-                reader.lane.board.problem(&part, format!("{e}; trying again"));
+                reader.lane.board.problem(&part, format!("{e}; retrying"));
                 reader.lane.meters.restarts.inc();
                 let wait = backoff.after_failure(random::bits());
                 tokio::select! {
@@ -132,23 +131,23 @@ struct Reader {
     index: u32,
     topic: String,
     chunks: Option<mpsc::Sender<Chunk>>,
-    /// Cloned into every chunk; dropped at the end, so that only the store holds it.
+    /// Cloned into every chunk. Dropped at shutdown, so that the channel closes when the lane writer is done.
     acks: Option<Acks>,
     stored: watch::Receiver<Option<Entry>>,
-    /// `None`: it does not matter where it begins.
+    /// `None` if skipped entries do not matter, as for the live stream.
     joint: Option<Joint>,
-    /// The store is still to be told that this is another topic.
+    /// Whether the next chunk must tell the lane writer that the topic was replaced.
     anew: bool,
-    /// What was said of entries that cannot be read: there can be any number of them.
+    /// Throttles the log lines about unreadable entries, whose number is unbounded.
     unreadable: News,
 }
 
-/// What is handed to the store at once.
+/// Messages collected for the next chunk to the lane writer.
 #[derive(Default)]
 struct Gathered {
     messages: Vec<Received>,
     bytes: usize,
-    /// The last entry that holds nothing to store.
+    /// The last entry that had no storable message.
     empty: Option<Entry>,
 }
 
@@ -161,7 +160,7 @@ impl Reader {
         Self { lane, index, topic, chunks, acks, stored, joint, anew: false, unreadable: News::default() }
     }
 
-    /// One consumer's life, which ends with the process if all is well.
+    /// Subscribes and consumes until the process stops or an error occurs.
     async fn session(&mut self, backoff: &mut Backoff) -> Result<(), ConsumeError> {
         let stopping = self.lane.stopping.clone();
         let (mut consumer, pump) = tokio::select! {
@@ -229,11 +228,11 @@ impl Reader {
                     Err(_) => if self.joint.is_some() {
                         consumer.deliver_again().await;
                     },
-                    // The connection has ended, and the pump says why.
+                    // The connection has closed, and its driver returns the error.
                     Ok(None) => std::future::pending().await,
                     Ok(Some(came)) => {
                         if std::mem::take(&mut is_first) {
-                            // It may take a while, and nothing was taken yet.
+                            // The check can be slow. It is safe to cancel, because no entry has been accepted yet.
                             let known = Box::pin(self.recognise(entry_of(came.0)));
                             let Some(known) = stopping.run_until_cancelled(known).await else { return Ok(()) };
                             known?;
@@ -241,7 +240,7 @@ impl Reader {
                         let (gathered, ahead) = self.gather(came, consumer);
                         self.send(gathered, consumer).await?;
                         if let Some(ahead) = ahead {
-                            // At the end of the process the rest is left: it comes again.
+                            // At shutdown the rest of the gap is left unread, and Pulsar redelivers it.
                             let closing = Box::pin(self.close_gap(ahead, consumer));
                             stopping.run_until_cancelled(closing).await.transpose()?;
                         }
@@ -252,8 +251,8 @@ impl Reader {
         }
     }
 
-    /// A topic may be another one than that of which something is stored: made anew, or of another cluster. Then nothing that comes is a
-    /// repetition, whatever its place, and nothing in it has been taken yet.
+    /// Detects that the topic was recreated, or belongs to another cluster, since the checkpoint was written. In that
+    /// case the stored position is meaningless, and the whole topic is read.
     async fn recognise(&mut self, first: Entry) -> Result<(), ConsumeError> {
         let Some(joint) = self.joint else { return Ok(()) };
         let Some(next) = joint.next().filter(|next| first < *next) else { return Ok(()) };
@@ -261,14 +260,14 @@ impl Reader {
         if newest.is_some_and(|newest| joint.is_of_another_topic(newest)) {
             tracing::warn!(
                 topic = self.topic,
-                "this is not the topic that events were stored from before: reading all of it"
+                "the topic was recreated or is on another cluster; reading it from the beginning"
             );
             (self.joint, self.anew) = (Some(Joint::new(None)), true);
         }
         Ok(())
     }
 
-    /// Hands over what was gathered; acknowledges meanwhile, for the store may take long.
+    /// Sends a chunk to the lane writer. Keeps acknowledging while it waits, because the writer can be slow.
     async fn send(&mut self, gathered: Gathered, consumer: &mut Consumer) -> Result<(), ConsumeError> {
         let Gathered { messages, empty, .. } = gathered;
         if messages.is_empty() && empty.is_none() {
@@ -290,7 +289,7 @@ impl Reader {
         }
     }
 
-    /// Hands `ahead` over, an entry that came too early, after what lies before it.
+    /// Reads the skipped entries before `ahead` and sends them to the lane writer, followed by `ahead` itself.
     async fn close_gap(&mut self, ahead: Came, consumer: &mut Consumer) -> Result<(), ConsumeError> {
         let Some(mut joint) = self.joint else { return Ok(()) };
         let (to, payload) = (entry_of(ahead.0), ahead.1);
@@ -306,7 +305,7 @@ impl Reader {
         }
         if count > 0 {
             let Entry { ledger, entry } = to;
-            tracing::info!(topic = self.topic, ledger, entry, count, "Pulsar had passed over messages before this one");
+            tracing::info!(topic = self.topic, ledger, entry, count, "recovered messages that Pulsar had skipped before this entry");
         }
         joint.goes_on_at(to);
         joint.takes(Position { entry: to, index: 0 }, true);
@@ -316,7 +315,8 @@ impl Reader {
         self.send(gathered, consumer).await
     }
 
-    /// The entry that came, and what else is there without waiting; up to one that does not go on from what was taken, which is the second.
+    /// Collects `first` and further entries that are ready. Stops at the first entry that is not contiguous, and
+    /// returns that entry separately.
     fn gather(&mut self, first: Came, consumer: &mut Consumer) -> (Gathered, Option<Came>) {
         let (mut gathered, mut next) = (Gathered::default(), Some(first));
         while let Some((place, payload)) = next {
@@ -331,7 +331,8 @@ impl Reader {
         (gathered, None)
     }
 
-    /// Adds the messages of an entry. One that cannot be read is passed over, loudly: it would come again for ever and hold up the lane.
+    /// Adds the messages of an entry to the chunk. An unreadable entry is logged and skipped, because endless
+    /// redelivery would block the lane.
     fn take_apart(&self, entry: Entry, payload: Result<Payload, Unreadable>, gathered: &mut Gathered) {
         let why = match payload.and_then(unpack::messages) {
             Ok(messages) if !messages.is_empty() => {
@@ -339,25 +340,25 @@ impl Reader {
                 gathered.messages.extend(in_order(entry, messages));
                 return;
             }
-            Ok(_) => "it is a batch without messages".to_owned(),
+            Ok(_) => "the batch has no messages".to_owned(),
             Err(why) => why.to_string(),
         };
         gathered.empty = Some(entry);
         self.lane.meters.undecodable.inc();
         if self.unreadable.is_new(&why) {
             let Entry { ledger, entry } = entry;
-            tracing::error!(topic = self.topic, ledger, entry, why, "an entry cannot be read and is passed over");
+            tracing::error!(topic = self.topic, ledger, entry, why, "skipping an unreadable Pulsar entry");
         }
     }
 
     async fn acknowledge(&mut self, consumer: &mut Consumer) {
         let stored = *self.stored.borrow_and_update();
         if let Some(Entry { ledger, entry }) = stored {
-            consumer.acknowledge(Place { ledger, entry }).await;
+            consumer.acknowledge(TopicPosition { ledger, entry }).await;
         }
     }
 
-    /// Lets the store commit what it has, acknowledges that, and closes.
+    /// Waits for the lane writer's final commit, acknowledges it, and closes the consumer.
     async fn finish(&mut self, consumer: &mut Consumer) {
         self.chunks = None;
         self.acks = None;
@@ -367,19 +368,18 @@ impl Reader {
             }
         });
         if acknowledged.await.is_err() {
-            tracing::warn!(topic = self.topic, "the last commit takes too long; its events will come again");
+            tracing::warn!(topic = self.topic, "the final commit timed out; Pulsar will redeliver its events");
         }
         if timeout(CLOSE_TIMEOUT, consumer.close()).await.is_err() {
-            tracing::info!(topic = self.topic, "the broker did not confirm the end of the subscription in time");
+            tracing::info!(topic = self.topic, "timed out waiting for the broker to close the consumer");
         }
     }
 }
 
-fn entry_of(Place { ledger, entry }: Place) -> Entry {
+fn entry_of(TopicPosition { ledger, entry }: TopicPosition) -> Entry {
     Entry { ledger, entry }
 }
 
-/// The messages of an entry.
 fn in_order(entry: Entry, messages: Vec<Payload>) -> impl Iterator<Item = Received> {
     let last = messages.len().saturating_sub(1);
     let received =

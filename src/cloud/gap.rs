@@ -1,77 +1,78 @@
-//! What Pulsar has passed over, read from the topic itself: the entries between what is stored and one that came ([`joint`](super::joint)).
+//! Reads entries that Pulsar skipped directly from the topic. These lie between the stored position and the entry that
+//! the consumer received (see [`contiguity`](super::contiguity)).
 //!
-//! Most often there is nothing: a subscription begins, a ledger ends, or an entry holds no message (a marker of geo-replication).
+//! A gap is usually empty: the subscription is new, a ledger has ended, or an entry is a geo-replication marker without
+//! a message.
 
 use serde_json::Value;
 use tidegate_pulsar::wire::{Payload, Unreadable};
 
-use super::control::wire::{self, Cluster, Part, Place, Start, TopicError, UNNAMED, unacknowledged};
+use super::control::wire::{self, Cluster, Part, Position as TopicPosition, Start, TopicError, UNNAMED, unacknowledged};
 use super::store::Entry;
 use tidegate_config::cloud;
 use tidegate_pulsar::admin::{Admin, encode};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
 
-/// Why it cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum GapError {
-    /// The broker, or the way to it.
     #[error(transparent)]
     Topic(#[from] TopicError),
-    /// A message that came must be there.
-    #[error("{topic} ends before its entry {}:{}, which came from it", to.ledger, to.entry)]
+    #[error("topic {topic} ends before entry {}:{}, although the consumer received that entry from it", to.ledger, to.entry)]
     Short {
-        /// The topic.
         topic: String,
-        /// The entry.
         to: Entry,
     },
 }
 
-/// The newest entry of `topic`; `None`: there is none. While the broker cannot name it: any that shows whether the topic goes as far as `next`.
+/// Returns the newest entry of `topic`, or `None` if the topic is empty. If the broker cannot name that entry, returns
+/// any entry that shows whether the topic extends to `next`.
 ///
-/// Asked over a connection of its own: on that of whoever reads it the answer would stand behind entries.
+/// Uses a separate connection, because on the consumer's connection the response would queue behind entries.
 pub async fn newest(pulsar: &cloud::Pulsar, topic: &str, next: Entry) -> Result<Option<Entry>, GapError> {
     let cluster = Cluster::of(pulsar)?;
     let mut place = wire::newest(&cluster, topic).await?;
     if place == Some(UNNAMED) {
-        // A broker that has nothing there begins with the first entry of all, or is silent if the topic ends right before.
-        let before = Place { ledger: next.ledger, entry: next.entry.saturating_sub(1) };
+        // If the position does not exist, the broker starts at the topic's first entry, or sends nothing if the topic
+        // ends just before it.
+        let before = TopicPosition { ledger: next.ledger, entry: next.entry.saturating_sub(1) };
         let found = Part::open(&cluster, topic, Start::At(before)).await?.next().await?;
-        place = Some(found.map_or(Place { ledger: 0, entry: 0 }, |(place, _)| place));
+        place = Some(found.map_or(TopicPosition { ledger: 0, entry: 0 }, |(place, _)| place));
     }
-    Ok(place.map(|Place { ledger, entry }| Entry { ledger, entry }))
+    Ok(place.map(|TopicPosition { ledger, entry }| Entry { ledger, entry }))
 }
 
-/// A part of a partition that is to be read.
+/// Reader for a range of skipped entries in one partition.
 pub struct Gap {
     part: Option<Part>,
     topic: String,
-    from: Place,
+    from: TopicPosition,
     to: Entry,
 }
 
 impl Gap {
-    /// What of `topic` comes before `to` and is not stored: neither here, where everything before `next` is, nor by another process, which has
-    /// acknowledged it. While nobody can say what is acknowledged, another process's part comes as well: twice is better than never.
+    /// Opens a reader for the entries before `to` that are not stored yet.
+    ///
+    /// Entries before `next` are stored here, and acknowledged entries were stored by another process. If the
+    /// acknowledged position is unavailable, the latter are read too, because duplicates are better than loss.
     pub async fn open(pulsar: &cloud::Pulsar, topic: &str, next: Option<Entry>, to: Entry) -> Result<Self, GapError> {
         let cluster = Cluster::of(pulsar)?;
-        let first = Place { ledger: 0, entry: 0 };
-        let next = next.map_or(first, |next| Place { ledger: next.ledger, entry: next.entry });
+        let first = TopicPosition { ledger: 0, entry: 0 };
+        let next = next.map_or(first, |next| TopicPosition { ledger: next.ledger, entry: next.entry });
         let acknowledged = match unacknowledged(&cluster, topic, &pulsar.subscription).await? {
             None => unacknowledged_by_admin(pulsar, topic, to).await,
             place => place,
         };
         let from = next.max(acknowledged.unwrap_or(first));
-        let part = match from < (Place { ledger: to.ledger, entry: to.entry }) {
+        let part = match from < (TopicPosition { ledger: to.ledger, entry: to.entry }) {
             true => Some(Part::open(&cluster, topic, Start::At(from)).await?),
             false => None,
         };
         Ok(Self { part, topic: topic.to_owned(), from, to })
     }
 
-    /// The next entry, a message or a batch; `None`: that was the last one. After an error, or
-    /// dropped half-way, not to be called again.
+    /// Returns the next entry (a message or a batch), or `None` at the end of the gap. Must not be called again after
+    /// an error or a cancellation.
     pub async fn next(&mut self) -> Result<Option<(Entry, Result<Payload, Unreadable>)>, GapError> {
         let Some(part) = &mut self.part else { return Ok(None) };
         while let Some((place, payload)) = part.next().await? {
@@ -88,11 +89,11 @@ impl Gap {
     }
 }
 
-/// The same as [`unacknowledged`] from the admin interface, which need not read the topic's last message for it.
-async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: Entry) -> Option<Place> {
+/// Like [`unacknowledged`], but uses the admin API, which does not need to read the topic's last message.
+async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: Entry) -> Option<TopicPosition> {
     let unset = cloud::Pulsar::default();
     if pulsar.admin == unset.admin && pulsar.service != unset.service {
-        // Whoever answers there would be shown the token.
+        // The default admin address may belong to an unrelated server, which must not see the token.
         return None;
     }
     let (pulsar, path) = (pulsar.clone(), format!("{}/internalStats", topic.replacen("://", "/", 1)));
@@ -106,26 +107,27 @@ async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: Entry)
         Ok(Err(e)) => {
             tracing::warn!(
                 topic,
-                "cannot ask what is acknowledged: {e}; what another process has stored may be stored again"
+                "cannot query the subscription's acknowledged position: {e}; events that another process stored may \
+                 be stored twice"
             );
             None
         }
-        // It has panicked, which is told.
+        // The task panicked, and the panic hook has logged it.
         Err(_) => None,
     }
 }
 
-/// Reads it from a topic's internal statistics (Pulsar 4.0.7, `ManagedLedgerInternalStats`), which must be those of the topic with `to`: the
-/// address may be another cluster's.
-fn unacknowledged_in(stats: &Value, subscription: &str, to: Entry) -> Option<Place> {
+/// Extracts the first unacknowledged position from a topic's `ManagedLedgerInternalStats` (Pulsar 4.0.7). The
+/// statistics must list the ledger of `to`, because the admin address may point to another cluster.
+fn unacknowledged_in(stats: &Value, subscription: &str, to: Entry) -> Option<TopicPosition> {
     let is_there = stats["ledgers"].as_array()?.iter().any(|ledger| ledger["ledgerId"] == to.ledger);
-    // Named as in a URL (`PersistentTopic.getDurableSubscription`).
+    // Cursor names are URL-encoded (`PersistentTopic.getDurableSubscription`).
     let cursor = &stats["cursors"][encode(subscription)];
     let acknowledged = cursor["markDeletePosition"].as_str().filter(|_| is_there)?;
     let (ledger, entry) = acknowledged.split_once(':')?;
-    // Nothing of a ledger: its entry -1.
+    // Entry -1 means that nothing in the ledger is acknowledged.
     let next = entry.parse::<i64>().ok()?.checked_add(1)?;
-    Some(Place { ledger: ledger.parse().ok()?, entry: next.try_into().ok()? })
+    Some(TopicPosition { ledger: ledger.parse().ok()?, entry: next.try_into().ok()? })
 }
 
 #[cfg(test)]

@@ -1,32 +1,32 @@
-//! A set of sequence numbers that is small when they arrive almost in order. [pure]
+//! Stores a set of sequence numbers as intervals, which is compact when they arrive mostly in order. [pure]
 
 use std::collections::BTreeMap;
 
-/// Most intervals one set keeps (about 10 MB). A set grows that large only when one partition is read
-/// a quarter of a million gaps ahead of another; then the lowest are given up, see [`Outcome::Forgotten`].
+/// Maximum number of intervals per set (about 10 MB). A set gets this large only if one partition is read 250,000 gaps
+/// ahead of another. The lowest intervals are then dropped (see [`Outcome::Forgotten`]).
 pub const INTERVALS_MAX: usize = 1 << 18;
 
-/// What inserting a number found.
+/// Result of [`Intervals::insert`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was not in the set.
+    /// The number was not in the set.
     New,
-    /// It was.
+    /// The number was already in the set.
     Known,
-    /// It lies where the set no longer remembers single numbers.
+    /// The number is at or below the floor, where the set no longer tracks individual numbers.
     Forgotten,
 }
 
-/// Numbers from 1 on, as intervals.
+/// A set of positive integers, stored as inclusive intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Intervals {
-    /// Up to here single numbers are no longer known; 0: nothing was forgotten.
+    /// Individual numbers up to this value are no longer tracked. Zero if nothing was dropped.
     floor: u64,
-    /// All intervals but the highest: start → end, both inside.
+    /// All intervals except the highest, as a map from start to inclusive end.
     lower: BTreeMap<u64, u64>,
-    /// The highest, which almost every insertion extends.
+    /// The highest interval, kept separately because almost every insertion extends it.
     top: Option<(u64, u64)>,
-    /// How many different numbers were inserted.
+    /// Number of distinct values inserted.
     count: u64,
 }
 
@@ -60,7 +60,8 @@ impl Intervals {
         Outcome::New
     }
 
-    /// Inserts `n`, which is below the highest interval's `top_start`. `false`: it was there.
+    /// Inserts `n`, which must be below `top_start`, the start of the highest interval. Returns `false` if `n` was
+    /// already present.
     fn insert_lower(&mut self, n: u64, top_start: u64) -> bool {
         let before = self.lower.range(..=n).next_back().map(|(&s, &e)| (s, e));
         if before.is_some_and(|(_, e)| e >= n) {
@@ -80,12 +81,12 @@ impl Intervals {
         true
     }
 
-    /// Counts a forgotten number as present: it was stored without knowing whether it is new.
+    /// Counts a number below the floor as present, after its event was stored without a duplicate check.
     pub fn count_forgotten(&mut self) {
         self.count += 1;
     }
 
-    /// Gives up single numbers, the lowest first, until there are at most `most` intervals.
+    /// Drops the lowest intervals and raises the floor until at most `most` intervals remain.
     pub fn forget_over(&mut self, most: usize) {
         while self.lower.len() >= most {
             match self.lower.pop_first() {
@@ -95,22 +96,22 @@ impl Intervals {
         }
     }
 
-    /// How many different numbers were inserted.
+    /// Returns the number of distinct values inserted.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The highest number; 0: none.
+    /// Returns the highest number, or 0 if the set is empty.
     pub fn highest(&self) -> u64 {
         self.top.map_or(0, |(_, end)| end)
     }
 
-    /// The lowest number still known; 0: none.
+    /// Returns the lowest number that is still tracked, or 0 if the set is empty.
     pub fn lowest(&self) -> u64 {
         self.iter().next().map_or(0, |(start, _)| start)
     }
 
-    /// Numbers from `first` to `last`, above the floor, that are not in the set.
+    /// Counts the numbers in `first..=last` that are above the floor and not in the set.
     pub fn absent(&self, first: u64, last: u64) -> u64 {
         let first = first.max(self.floor + 1);
         if first > last {
@@ -122,28 +123,27 @@ impl Intervals {
         last - first + 1 - there
     }
 
-    /// Numbers up to the floor that never came.
+    /// Counts the numbers up to the floor that were never inserted.
     pub fn absent_below_floor(&self) -> u64 {
         let above: u64 = self.iter().map(|(start, end)| end - start + 1).sum();
         self.floor.saturating_sub(self.count.saturating_sub(above))
     }
 
-    /// Up to here single numbers are no longer known.
+    /// Returns the value up to which individual numbers are no longer tracked.
     pub fn floor(&self) -> u64 {
         self.floor
     }
 
-    /// How many intervals it takes.
     pub fn intervals(&self) -> usize {
         self.lower.len() + usize::from(self.top.is_some())
     }
 
-    /// The intervals, lowest first.
+    /// Returns the inclusive intervals in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.lower.iter().map(|(&s, &e)| (s, e)).chain(self.top)
     }
 
-    /// The gaps between 1 and the highest number that are still known, lowest first.
+    /// Returns the gaps between the floor and the highest number, in ascending order.
     pub fn gaps(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let mut next = self.floor + 1;
         self.iter().filter_map(move |(start, end)| {
@@ -153,7 +153,7 @@ impl Intervals {
         })
     }
 
-    /// Puts a set together again. `None`: the parts do not fit.
+    /// Rebuilds a set from a snapshot. Returns `None` unless the intervals are ascending, separate and above the floor.
     pub fn from_parts(floor: u64, count: u64, intervals: impl IntoIterator<Item = (u64, u64)>) -> Option<Self> {
         let mut set = Self { floor, count, ..Self::default() };
         for (start, end) in intervals {

@@ -1,38 +1,41 @@
-//! Whether what a consumer gets goes on from what is stored. [pure]
+//! Detects entries that Pulsar skipped after the stored position. [pure]
 //!
-//! It may not, and an acknowledgement covers everything before it. Pulsar 4.0.7 passes over entries of a Failover subscription in two ways
-//! (`PersistentDispatcherSingleActiveConsumer`, `OpReadEntry`):
-//! - The subscription changes hands while a batch is on its way to the consumer before. Once that is written, the next one is read for whoever
-//!   has the subscription now. A second later the broker goes back to what is not acknowledged.
-//! - It goes back, then or because it was asked to, while something is being read: when that has come, reading goes on from *its* end.
+//! An acknowledgment covers all earlier entries, so an undetected skip loses events. Pulsar 4.0.7 skips entries of a
+//! Failover subscription in two ways (`PersistentDispatcherSingleActiveConsumer`, `OpReadEntry`):
+//! - The active consumer changes while a batch is in flight to the previous one. Once that batch is written, the broker
+//!   reads the next batch for the new consumer. It rewinds to the first unacknowledged entry only a second later.
+//! - The broker rewinds, in that case or on request, while a read is in progress. When the read completes, reading
+//!   continues from the end of *that read*.
 //!
-//! Neither comes to an end by itself for sure, and asking the broker to go back can make it worse. So what lies between is read from the
-//! topic itself ([`gap`](super::gap)). tests/cloud_joint.rs makes a real broker do it.
+//! Neither case reliably corrects itself, and requesting a rewind can make it worse. So the skipped entries are read
+//! directly from the topic ([`gap_reader`](super::gap_reader)). tests/cloud_joint.rs reproduces this with a real
+//! broker.
 
 use super::store::{Entry, Position};
 
-/// How far one partition has been taken without a gap.
+/// The position up to which one partition has been accepted without a gap.
 #[derive(Clone, Copy, Debug)]
 pub struct Joint {
-    /// The next entry; everything before it was taken. `None`: nothing is known.
+    /// The next expected entry, or `None` if unknown. All earlier entries have been accepted.
     next: Option<Entry>,
-    /// The same of what the store has been given.
+    /// The value of `next` when the last chunk was sent to the lane writer.
     given: Option<Entry>,
 }
 
 impl Joint {
-    /// What is stored ends at `through`. There may be more in that entry.
+    /// Creates a tracker for a partition that is stored up to `through`. That entry may contain further messages.
     pub fn new(through: Option<Position>) -> Self {
         let next = through.map(|through| through.entry);
         Self { next, given: next }
     }
 
-    /// The next message comes from a new consumer.
+    /// Rewinds to the last position sent to the lane writer. Call this when a new consumer starts.
     pub fn renew(&mut self) {
         self.next = self.given;
     }
 
-    /// Whether the message `at`, the last of its entry or not, is to be taken. If not, something may lie before it.
+    /// Returns whether the message at `at` is contiguous, and advances if it is the last of its entry. `false` means
+    /// that earlier entries may have been skipped.
     pub fn takes(&mut self, at: Position, ends_entry: bool) -> bool {
         let Some(next) = self.next.filter(|next| at.entry <= *next) else { return false };
         if ends_entry && at.entry == next {
@@ -41,25 +44,25 @@ impl Joint {
         true
     }
 
-    /// The store has been given everything that was taken.
+    /// Records that all accepted entries have been sent to the lane writer.
     pub fn given(&mut self) {
         self.given = self.next;
     }
 
-    /// The next entry, as far as is known.
+    /// Returns the next expected entry, if known.
     pub fn next(&self) -> Option<Entry> {
         self.next
     }
 
-    /// Whether a topic whose newest message is in `last` cannot be the one that something is stored of: that one has a later message. A topic
-    /// that was made anew, or another cluster's, counts from low numbers again.
+    /// Returns whether a topic that ends at `last` is too short to be the one that was stored from. A recreated topic,
+    /// or one on another cluster, starts again at low positions.
     pub fn is_of_another_topic(&self, last: Entry) -> bool {
         self.next.is_some_and(|next| {
             last.ledger < next.ledger || (last.ledger == next.ledger && last.entry.saturating_add(1) < next.entry)
         })
     }
 
-    /// There is nothing before `entry` that is not stored.
+    /// Advances to `entry`. The caller guarantees that all earlier entries are stored.
     pub fn goes_on_at(&mut self, entry: Entry) {
         self.next = self.next.max(Some(entry));
     }
@@ -78,7 +81,7 @@ mod tests {
     #[test]
     fn only_what_goes_on_is_taken() {
         let mut joint = Joint::new(Some(at(7, 50, 3)));
-        // Of entry 50 there may be more.
+        // Entry 50 may contain more messages.
         assert!(!joint.takes(at(7, 51, 0), true));
         assert!(joint.takes(at(7, 50, 3), false) && !joint.takes(at(7, 51, 0), true));
         assert!(joint.takes(at(7, 50, 4), true) && joint.takes(at(7, 51, 0), true));
@@ -99,7 +102,7 @@ mod tests {
         assert!(!Joint::new(None).is_of_another_topic(entry(0, 0)));
     }
 
-    /// What a process takes was given to its store only if it says so: the next consumer goes on from there.
+    /// A message counts only once it is reported as passed to the store. The next consumer resumes from there.
     #[test]
     fn a_consumer_that_broke_is_followed_from_what_was_given() {
         let mut joint = Joint::new(None);
@@ -115,15 +118,15 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// The broker goes on from any place, and sends so many entries.
+        /// The broker resumes at an arbitrary position and sends `count` entries.
         Deliver {
             from: usize,
             count: usize,
         },
-        /// What was taken last did not reach the store, and there is another consumer.
+        /// The latest messages did not reach the store, and a new consumer takes over.
         Break,
         Given,
-        /// The other process, that has stored the next ones, acknowledges them.
+        /// Another process stores and acknowledges the next entries.
         Other(usize),
         Acknowledge,
     }
@@ -153,11 +156,11 @@ mod tests {
         log: Vec<Entry>,
         joint: Joint,
         acknowledged: usize,
-        /// Taken, and not given to the store yet.
+        /// Entries received but not yet passed to the store.
         taken: Vec<usize>,
-        /// The last one that the store was given; it has it acknowledged with all before it.
+        /// The last entry passed to the store, which acknowledges it cumulatively.
         last: usize,
-        /// By entry: a store has it.
+        /// Whether each entry is stored.
         stored: Vec<bool>,
     }
 
@@ -171,7 +174,7 @@ mod tests {
             self.taken.push(index);
         }
 
-        /// As `super::gap` does.
+        /// Mirrors `super::gap`.
         fn gap(&mut self, to: usize) {
             let unacknowledged = self.log.get(self.acknowledged).copied();
             let from = self.joint.next().max(unacknowledged);
@@ -210,7 +213,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 5000, ..ProptestConfig::default() })]
 
-        /// Wherever the broker goes on from: nothing is acknowledged that is not stored.
+        /// Only stored entries are acknowledged, wherever the broker resumes.
         #[test]
         fn nothing_is_acknowledged_that_was_passed_over(log in log(), steps in prop::collection::vec(step(), 0..40)) {
             let stored = vec![false; log.len()];

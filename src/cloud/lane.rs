@@ -1,5 +1,7 @@
-//! One lane in one sink: its store and the consumers that feed it. When the store fails, both start over from the last commit;
-//! other lanes and other sinks go on. While another process stores the lane, this one waits for its turn.
+//! Runs one lane in one sink: the lane writer and the consumers that feed it.
+//!
+//! If the writer fails, both restart from the last commit, without affecting other lanes or sinks. While another
+//! process stores the lane, this one stays on standby.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,56 +24,55 @@ use tidegate_common::sys::{random, tasks};
 use tidegate_config::cloud::Sink;
 use tidegate_pulsar::wire::LinkError;
 
-/// Chunks between consumers and store: enough to keep the store busy, few enough to stay at some 10 MB.
+/// Capacity of the channel from the consumers to the lane writer, in chunks. Keeps the writer busy with about 10 MB of
+/// memory.
 pub const CHUNKS: usize = 8;
 
-/// How often the number of partitions is asked for: it can grow.
+/// Interval between queries of the topic's partition count, which can grow.
 const PARTITIONS_EVERY: Duration = Duration::from_secs(60);
 
-/// The wait between two attempts to store a lane that another process stores. A database lets us wait at its lock besides.
+/// Delay between attempts to take over a lane from another process. With a database sink, each attempt also waits for
+/// the lock.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// A process that has heard nothing of the lane's topic for so long lets another one have the lane: that may be able to.
+/// Time without any connected partition after which a process releases the lane, because another process may be able to
+/// reach Pulsar.
 const CUT_OFF_MAX: Duration = Duration::from_secs(30);
 
-/// Time for others to take what was let go. They ask more often ([`ASK_EVERY`]).
+/// Pause after releasing a lane, so that another process can take it. Longer than [`TAKEOVER_POLL_INTERVAL`].
 const LET_GO: Duration = Duration::from_secs(3);
 
-/// A store that worked for so long may be tried again at once.
+/// Run time after which a lane writer counts as stable, and its next failure resets the backoff.
 const LONG_LIFE: Duration = Duration::from_secs(60);
 
-/// Everything a lane needs.
 pub struct Setup {
-    /// What consumers need.
     pub consume: consume::Lane,
-    /// Where events are stored.
     pub sink: Sink,
-    /// The right to write in its directory, if the sink has one.
+    /// The lock on the lane's directory, if the sink writes files.
     pub claim: Claim,
-    /// Labels files.
+    /// Source of the timestamps in file names.
     pub clock: Clock,
-    /// Who listens.
     pub live: Live,
 }
 
-/// Why one life of a lane ended early.
+/// An error that ends a session of the lane.
 #[derive(Debug, thiserror::Error)]
 enum LaneError {
     #[error(transparent)]
     Opening(SinkError),
     #[error(transparent)]
     Storing(SinkError),
-    #[error("the store stopped unexpectedly; the log says why")]
+    #[error("the lane writer stopped unexpectedly; see the log for the cause")]
     Panicked,
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
 }
 
-/// How one life of a lane ended in order.
+/// The reason why a session of the lane ended without an error.
 enum Turn {
-    /// The process ends, or another one stores the lane.
+    /// The process is stopping, or another process stores the lane.
     Over,
-    /// This process could have stored it, and cannot reach Pulsar.
+    /// This process released the lane because it cannot reach Pulsar.
     LetGo,
 }
 
@@ -82,11 +83,11 @@ pub async fn run(setup: Setup) -> Result<(), std::convert::Infallible> {
     while !stopping.is_cancelled() {
         let begun = Instant::now();
         let ended = life(&setup).await;
-        // Once is a takeover; again and again are two who both believe that they store the lane.
+        // Being fenced once is a normal takeover. Repeated fencing means that two processes compete for the lane.
         let is_takeover = matches!(&ended, Err(LaneError::Storing(e)) if e.is_overtaken())
             && overtaken.replace(Instant::now()).is_none_or(|at| at.elapsed() >= LONG_LIFE);
         let wait = match ended {
-            // The process ends, or it is another one's turn.
+            // The process is stopping, or another process stores the lane.
             Ok(Turn::Over) => ASK_EVERY,
             Ok(Turn::LetGo) => LET_GO,
             Err(LaneError::Opening(_)) if stopping.is_cancelled() => ASK_EVERY,
@@ -99,7 +100,7 @@ pub async fn run(setup: Setup) -> Result<(), std::convert::Infallible> {
                     backoff.reset();
                 }
                 setup.consume.meters.sink_failures.inc();
-                // A store that opens and then cannot write has not recovered by opening: only a commit shows that.
+                // A sink may open and still fail to write, so only a successful commit clears a write problem.
                 let storing = setup.sink.name().to_owned();
                 let part = if matches!(e, LaneError::Opening(_)) { opening(&setup.sink) } else { storing };
                 setup.consume.board.problem(&part, e.to_string());
@@ -114,12 +115,12 @@ pub async fn run(setup: Setup) -> Result<(), std::convert::Infallible> {
     Ok(())
 }
 
-/// The part of the status that says whether the sink can be opened.
+/// Returns the component name under which failures to open the sink appear in the status.
 fn opening(sink: &Sink) -> String {
     format!("{}, opening", sink.name())
 }
 
-/// From opening the store to its end.
+/// Opens the lane writer and runs it with its consumers until it ends.
 async fn life(setup: &Setup) -> Result<Turn, LaneError> {
     let (chunks, from_consumers) = mpsc::channel(CHUNKS);
     let (opened, is_open) = oneshot::channel();
@@ -143,7 +144,8 @@ async fn life(setup: &Setup) -> Result<Turn, LaneError> {
             () = &mut consumers => {}
             result = &mut has_ended => {
                 let result = finished(result);
-                // A store that ended in order did so because its consumers stop: they still have its last word to send.
+                // A writer ends cleanly only when its consumers are stopping, and they still have to acknowledge its
+                // final commit.
                 if result.is_err() {
                     store_failed.cancel();
                 }
@@ -163,7 +165,7 @@ async fn life(setup: &Setup) -> Result<Turn, LaneError> {
     finished(has_ended.await).map(|()| Turn::Over)
 }
 
-/// Returns when no partition has been consumed for [`CUT_OFF_MAX`].
+/// Returns once no partition has been connected for [`DISCONNECTED_MAX`].
 async fn cut_off(board: &LaneBoard) {
     let mut since = tokio::time::Instant::now();
     while since.elapsed() < CUT_OFF_MAX {
@@ -175,11 +177,11 @@ async fn cut_off(board: &LaneBoard) {
 }
 
 fn finished(result: Result<Result<(), LaneError>, oneshot::error::RecvError>) -> Result<(), LaneError> {
-    // A thread that says nothing has panicked, and the runtime's hook has printed why.
+    // A thread that sends no result has panicked, and the panic hook has logged the cause.
     result.unwrap_or(Err(LaneError::Panicked))
 }
 
-/// `None`: another process stores the lane.
+/// Returns a closure that opens the lane writer. The closure yields `None` if another process stores the lane.
 fn open_store(setup: &Setup, runtime: &Handle) -> impl FnOnce() -> Result<Option<Store>, SinkError> + Send + use<> {
     let (sink, claim, subscription) =
         (setup.sink.clone(), setup.claim.clone(), setup.consume.pulsar.subscription.clone());
@@ -202,7 +204,8 @@ fn open_store(setup: &Setup, runtime: &Handle) -> impl FnOnce() -> Result<Option
     }
 }
 
-/// Consumes all partitions of the topic, once it is there; `through` is what of each is stored.
+/// Waits for the topic to exist, then consumes all its partitions. `through` holds the stored position of each
+/// partition.
 pub async fn consumers(lane: consume::Lane, through: BTreeMap<u32, Position>, chunks: mpsc::Sender<Chunk>) {
     let mut chunks = Some(chunks);
     let mut running = FuturesUnordered::new();
@@ -229,7 +232,7 @@ pub async fn consumers(lane: consume::Lane, through: BTreeMap<u32, Position>, ch
                         backoff.reset();
                         PARTITIONS_EVERY
                     }
-                    // Partitions that are being consumed go on without this answer.
+                    // Running consumers are not affected by a failed partition query.
                     Err(problem) => {
                         if known == 0 {
                             lane.board.problem("topic", problem);
@@ -246,16 +249,16 @@ pub async fn consumers(lane: consume::Lane, through: BTreeMap<u32, Position>, ch
     }
 }
 
-/// Waits, then asks how many partitions the lane's topic has.
+/// Sleeps for `wait`, then queries the partition count of the lane's topic.
 async fn ask_after(lane: consume::Lane, wait: Duration) -> Result<u32, String> {
     tokio::time::sleep(wait).await;
     let answer = async { Cluster::of(&lane.pulsar)?.partitions(&lane.topic).await };
-    // Subscribing to a topic that is not there could create it, without partitions, and provisioning would then fail.
+    // Subscribing to a missing topic could auto-create it without partitions, which would make provisioning fail.
     match answer.await {
-        Ok(0) => Err(format!("topic {} does not exist, or has no partitions: run `tidegate provision`", lane.topic)),
+        Ok(0) => Err(format!("topic {} does not exist or has no partitions; run `tidegate provision`", lane.topic)),
         Ok(partitions) => Ok(partitions),
         Err(e @ TopicError::Link(LinkError::Refused { .. })) => {
-            Err(format!("cannot look up topic {}: {e}; if it was never made, run `tidegate provision`", lane.topic))
+            Err(format!("cannot look up topic {}: {e}; if it does not exist yet, run `tidegate provision`", lane.topic))
         }
         Err(e) => Err(format!("cannot connect to {}: {e}", lane.pulsar.service)),
     }

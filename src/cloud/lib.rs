@@ -1,18 +1,20 @@
-//! The far end: consumes every lane's topic, removes duplicates, audits completeness, stores events and shows them.
+//! The cloud side of Tidegate. Consumes each lane's topic, removes duplicates, audits completeness, stores events and
+//! streams them live.
 //!
 //! ```text
-//!                   ┌─► consume (one per partition) ─► store (one thread per lane) ─┬─► sinks::files
-//! Pulsar, for each  │      ▲                              │ account: known already?  └─► stream ─► api, tail
-//! sink anew ────────┤      └── acknowledges entries ◄─────┘ after events and account are stored, in one step
-//!                   └─► the same ──────────────────────────────────────────────────────► sinks::postgres
+//!            ┌─► partition_consumer ─► lane_writer (one thread per lane) ─┬─► sinks::files
+//! Pulsar,    │      ▲                        │ deduplicates               └─► stream ─► api, tail
+//! per sink ──┤      └── acknowledges ◄───────┘ after committing events and checkpoint
+//!            └─► the same pipeline ─────────────────────────────────────────► sinks::postgres
 //! ```
-//! Nothing is acknowledged to Pulsar before it is stored together with the account of it: after kill -9
-//! at any point, what comes again is recognised and not stored twice. Each sink has a subscription of its own, so that Pulsar
-//! keeps its position and what it has not taken yet, and no sink waits for another.
+//! An event is acknowledged to Pulsar only after it is committed together with the checkpoint. After `kill -9` at any
+//! point, redelivered events are recognized and not stored twice. Each sink has its own subscription, so Pulsar keeps
+//! its position and backlog, and no sink waits for another.
 //!
-//! Any number of processes may run. A lane is stored by one of them at a time, so that its account is whole: whoever has the lock of
-//! the database or of its directory, and, where processes have directories of their own, whoever Pulsar gives the partitions
-//! (`consume`). The others wait for their turn, and show live events meanwhile (`show`).
+//! Any number of processes may run, but only one stores a lane at a time, so that its checkpoint is complete. The owner
+//! is the process that holds the lock in the database or directory. If processes have separate directories, it is the
+//! one to which Pulsar assigns the partitions (`partition_consumer`). The others stay on standby and still serve the
+//! live stream (`standby_stream`).
 
 mod account;
 pub mod api;
@@ -63,30 +65,26 @@ use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{self, Sink};
 use tidegate_pulsar::names;
 
-/// Why the cloud could not start.
+/// An error that prevents the cloud process from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The directory cannot be used.
     #[error("cannot use directory {} of [[sink]]: {source}", dir.display())]
     Directory {
-        /// The directory.
         dir: PathBuf,
-        /// The system's answer.
         source: std::io::Error,
     },
-    /// Keys of [control] cannot be used.
     #[error(transparent)]
     Control(#[from] control::SetupError),
-    /// The address of Pulsar.
-    #[error("[pulsar] service: {0}")]
+    #[error("invalid pulsar.service: {0}")]
     Service(#[from] control::wire::TopicError),
-    /// The certificate.
     #[error(transparent)]
     Tls(#[from] ServerTlsError),
 }
 
-/// Starts consuming, storing and answering on `listener`; goes on until `tasks` stops, which loses nothing:
-/// consumers stop, stores commit what they have, that is acknowledged, and the connections are closed.
+/// Starts consuming and storing events, and serves the API on `listener` until `tasks` stops.
+///
+/// Shutdown loses nothing: consumers stop, lane writers commit, the commits are acknowledged, and then the connections
+/// close.
 pub fn start(
     tasks: &Tasks,
     config: &CloudConfig,
@@ -110,7 +108,7 @@ pub fn start(
     tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
     let mut free = boards.iter().cloned();
     for (at, sink) in config.sinks.iter().enumerate() {
-        // Listeners are shown what goes to the first: once.
+        // Only the first sink feeds the live stream, so that subscribers get each event once.
         let live = if at == 0 { live.clone() } else { Live::default() };
         let mut uploads = Vec::new();
         for (lane, board) in config.lanes.iter().zip(free.by_ref()) {
@@ -126,7 +124,7 @@ pub fn start(
                 store_failed: CancellationToken::new(),
             };
             if at == 0 {
-                tasks.spawn_contained("live events of another's lane", show::run(consume.clone(), live.clone()));
+                tasks.spawn_contained("standby live stream", show::run(consume.clone(), live.clone()));
             }
             let (clock, live) = (clock.clone(), live.clone());
             tasks.spawn("cloud lane", lane::run(lane::Setup { consume, sink: sink.clone(), claim, clock, live }));
@@ -155,7 +153,7 @@ pub fn start(
     Ok(boards)
 }
 
-/// Makes the directory of a sink that has one.
+/// Creates the directory of a file sink. Does nothing for other sinks.
 fn directory(sink: &Sink) -> Result<(), StartError> {
     let Sink::Files(sink) = sink else { return Ok(()) };
     files::create_dir_durable(&sink.dir).map_err(|source| StartError::Directory { dir: sink.dir.clone(), source })

@@ -1,8 +1,8 @@
-//! One event as a line of NDJSON, and the parts of it that rows of a table have as well. [pure]
+//! Encodes an event as one line of NDJSON, and extracts the fields that database sinks also use. [pure]
 //!
-//! Data that is JSON is embedded as it was sent, numbers digit for digit; only white space outside strings is
-//! left out, because a line break would end the line. Text (`text/*`) becomes a JSON string, everything else
-//! `data_base64`, as CloudEvents' JSON format does it.
+//! JSON data is embedded as sent, with numbers unchanged digit for digit. Only whitespace outside strings is removed,
+//! because a line break would end the line. As in the CloudEvents JSON format, `text/*` becomes a JSON string and
+//! everything else becomes `data_base64`.
 
 use serde_json::value::RawValue;
 use tidegate_pulsar::wire::Payload;
@@ -10,45 +10,39 @@ use tidegate_pulsar::wire::Payload;
 use tidegate_common::event::{Timestamp, trace};
 use tidegate_pulsar::names;
 
-/// Where an event stands: lane, and what its gateway said of it.
+/// The lane, stream and sequence number of an event.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
-    /// The lane whose topic it came from.
     pub lane: &'a str,
-    /// `node.incarnation.lane`, if it came from a Tidegate.
+    /// Stream name (`node.incarnation.lane`), if the event came from a Tidegate gateway.
     pub stream: Option<&'a str>,
-    /// Its sequence in the stream.
+    /// Sequence number within the stream.
     pub seq: u64,
 }
 
-/// The properties of a message, found in one pass.
+/// The known properties of a Pulsar message, extracted in one pass.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attributes<'a> {
-    /// `tg_stream`.
+    /// The `tg_stream` property.
     pub stream: Option<&'a str>,
-    /// `tg_seq`.
+    /// The `tg_seq` property.
     pub seq: Option<&'a str>,
     late: bool,
-    /// The event's id.
     pub id: Option<&'a str>,
-    /// The event's source.
     pub source: Option<&'a str>,
-    /// The event's type.
     pub ty: Option<&'a str>,
-    /// The event's subject: the device.
+    /// The CloudEvents subject, which names the device.
     pub subject: Option<&'a str>,
     time: Option<&'a str>,
     content_type: Option<&'a str>,
     dataschema: Option<&'a str>,
-    /// The trace, as whoever sent the message to Pulsar left it.
+    /// W3C trace context, as set by the message's producer.
     pub traceparent: Option<&'a str>,
-    /// What goes with it.
     pub tracestate: Option<&'a str>,
     others: usize,
 }
 
 impl<'a> Attributes<'a> {
-    /// Reads the properties of `payload`.
     pub fn of(payload: &'a Payload) -> Self {
         let mut found = Self::default();
         for property in &payload.metadata.properties {
@@ -78,32 +72,33 @@ impl<'a> Attributes<'a> {
         found
     }
 
-    /// The stream and sequence, if both are there and well-formed.
+    /// Returns the stream name and sequence number if both are present and well-formed.
     pub fn position(&self) -> Option<(&'a str, u64)> {
         let is_name = |s: &&str| s.split('.').filter(|part| !part.is_empty()).count() == 3 && !s.contains('\0');
         let stream = self.stream.filter(is_name)?;
-        // Databases count with a sign.
+        // Databases store the sequence number as a signed integer.
         let seq = self.seq?.parse().ok().filter(|seq| (1..=i64::MAX as u64).contains(seq))?;
         Some((stream, seq))
     }
 
-    /// The device. A producer that is not a Tidegate may keep it in the message's key alone.
+    /// Returns the device name. Falls back to the message key, where producers other than Tidegate may put it.
     pub fn device(&self, payload: &'a Payload) -> Option<&'a str> {
         let foreign_key = || payload.metadata.partition_key.as_deref().filter(|_| self.position().is_none());
         self.subject.or_else(foreign_key)
     }
 
-    /// When it was, by its producer, or else when it was published.
+    /// Returns the event time set by the producer, or the publish time if there is none.
     pub fn time(&self, payload: &Payload) -> Timestamp {
         self.time.and_then(|time| Timestamp::parse(time).ok()).unwrap_or_else(|| broker_time(payload))
     }
 
-    /// Its data, by its type.
+    /// Returns the event's data, classified by its content type.
     pub fn content(&self, payload: &'a Payload) -> Content<'a> {
         content(self.content_type, &payload.data)
     }
 
-    /// Appends what a row has no column for as an object; nothing if there is only what is usual.
+    /// Appends the attributes that have no table column as a JSON object. Appends nothing if they all have default
+    /// values.
     pub fn more(&self, out: &mut Vec<u8>, payload: &Payload) {
         let start = out.len();
         if self.late {
@@ -126,7 +121,7 @@ impl<'a> Attributes<'a> {
     }
 }
 
-/// Appends one line, with its line break. Returns where in `out` its data begins.
+/// Appends the event as one newline-terminated line, and returns the offset in `out` where its data field starts.
 pub fn write(out: &mut Vec<u8>, place: Place<'_>, attributes: &Attributes<'_>, payload: &Payload) -> usize {
     let mut parts = place.stream.into_iter().flat_map(|s| s.splitn(3, '.'));
     out.extend_from_slice(b"{\"node\":");
@@ -167,14 +162,16 @@ pub fn write(out: &mut Vec<u8>, place: Place<'_>, attributes: &Attributes<'_>, p
     data_at
 }
 
-/// When a producer without `ce_time` says the event was, else when it was published.
+/// Returns the message's Pulsar event time, or its publish time. Used for events without `ce_time`.
 fn broker_time(payload: &Payload) -> Timestamp {
     let ms = payload.metadata.event_time.filter(|&ms| ms > 0).unwrap_or(payload.metadata.publish_time);
     Timestamp::from_unix_ms(i64::try_from(ms).unwrap_or(i64::MAX))
 }
 
-/// Extension attributes, and properties of other producers, each in an object of its own: an extension may be
-/// called `node` or `seq` as well, and must not hide ours. `is_ours`: a gateway's, which has its trace as an extension.
+/// Writes extension attributes and foreign properties as two nested objects, so that an extension named `node` or `seq`
+/// cannot shadow our fields.
+///
+/// `is_ours` marks an event from a gateway, which already carries its trace context as an extension.
 fn others(out: &mut Vec<u8>, payload: &Payload, is_ours: bool) {
     let known =
         [names::ID, names::SOURCE, names::TYPE, names::SUBJECT, names::TIME, names::DATASCHEMA, names::SPECVERSION];
@@ -205,16 +202,13 @@ fn others(out: &mut Vec<u8>, payload: &Payload, is_ours: bool) {
     }
 }
 
-/// Data, by what it can be kept as.
+/// Event data, classified by how it can be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content<'a> {
-    /// There is none.
     Nothing,
-    /// Valid JSON, as it was sent.
+    /// Valid JSON, exactly as it was sent.
     Json(&'a [u8]),
-    /// Text.
     Text(&'a str),
-    /// Anything else.
     Bytes(&'a [u8]),
 }
 
@@ -271,7 +265,7 @@ impl Kind {
     }
 }
 
-/// Copies valid JSON without the white space between its tokens.
+/// Copies valid JSON without the whitespace between its tokens.
 fn compact(out: &mut Vec<u8>, json: &[u8]) {
     let space = |b: &u8| matches!(b, b' ' | b'\n' | b'\r' | b'\t');
     let mut rest = json;
@@ -288,7 +282,7 @@ fn compact(out: &mut Vec<u8>, json: &[u8]) {
     out.extend_from_slice(rest);
 }
 
-/// Length of a JSON string whose opening quote is gone, with its closing quote.
+/// Returns the length of a JSON string, from after its opening quote up to and including its closing quote.
 fn string_length(bytes: &[u8]) -> usize {
     let mut at = 0;
     while let Some(&b) = bytes.get(at) {
@@ -321,7 +315,7 @@ pub fn string(out: &mut Vec<u8>, value: &str) {
         out.extend_from_slice(value.as_bytes());
         out.push(b'"');
     } else if serde_json::to_writer(&mut *out, value).is_err() {
-        // Writing a string to memory has no way to fail.
+        // Unreachable: serializing a string into memory cannot fail.
         out.extend_from_slice(b"null");
     }
 }
@@ -332,7 +326,7 @@ fn number(out: &mut Vec<u8>, n: u64) {
     let _ = write!(out, "{n}");
 }
 
-/// RFC 4648 §4, with padding.
+/// Appends `data` as padded Base64 (RFC 4648 §4).
 fn base64(out: &mut Vec<u8>, data: &[u8]) {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     out.reserve(data.len().div_ceil(3) * 4);

@@ -1,52 +1,53 @@
-//! What a gateway says that it has lost of a stream, held against what has not arrived. [pure]
+//! Reconciles the losses that a gateway reports for a stream with the events that did not arrive. [pure]
 //!
-//! A gateway gives up what it cannot keep, also events that a broker had stored already when the link broke. So what counts as
-//! lost is what the gateway has reported *and* what did not come: acknowledged = delivered + reported lost + missing, always.
+//! A gateway evicts events that it cannot keep, including some that the broker had already stored when the link failed.
+//! So an event counts as lost only if it was reported *and* did not arrive. The invariant is: acknowledged =
+//! delivered + reported lost + missing.
 
 use super::intervals::Intervals;
 
-/// Ranges of a stream that are kept; a gateway reports fewer.
+/// Maximum number of loss ranges kept per stream. Gateways report fewer than this.
 pub const LOSSES_MAX: usize = 64;
 
-/// Longest reason that is kept.
+/// Maximum length of a loss reason, in bytes.
 pub const REASON_BYTES_MAX: usize = 32;
 
-/// Events that a gateway has lost.
+/// A range of sequence numbers in which a gateway has lost events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// They lie between this sequence …
+    /// First sequence number of the range.
     pub first: u64,
-    /// … and this one.
+    /// Last sequence number of the range, inclusive.
     pub last: u64,
-    /// How many they are.
+    /// Number of lost events, which can be less than the length of the range.
     pub events: u64,
-    /// Why, in the gateway's code.
+    /// The gateway's reason code.
     pub reason: Box<str>,
 }
 
-/// Ranges that overlap, as one.
+/// Overlapping loss ranges, merged into one.
 struct Region {
     first: u64,
     last: u64,
     events: u64,
 }
 
-/// A stream's account.
+/// The result of reconciling a stream's reported losses with its received events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settled {
-    /// Sequences that the gateway has given, as far as it is known here.
+    /// Number of sequence numbers that the gateway is known to have assigned.
     pub acknowledged: u64,
-    /// Of these, those that did not come and were reported lost.
+    /// Number of events that did not arrive and were reported as lost.
     pub lost: u64,
-    /// The same by reason.
+    /// Lost events, broken down by reason.
     pub reasons: Vec<(Box<str>, u64)>,
-    /// Those that did not come, and nobody says why.
+    /// Number of events that did not arrive and that no loss report explains.
     pub missing: u64,
-    /// The lowest gaps among these.
+    /// The lowest ranges of missing sequence numbers.
     pub missing_ranges: Vec<(u64, u64)>,
 }
 
-/// Takes what can be a loss, by first sequence.
+/// Returns up to [`LOSSES_MAX`] valid losses, sorted by first sequence number.
 pub fn sorted(losses: impl IntoIterator<Item = Loss>) -> Vec<Loss> {
     let is_sound = |loss: &Loss| {
         0 < loss.first && loss.first <= loss.last && loss.last < u64::MAX && loss.reason.len() <= REASON_BYTES_MAX
@@ -56,15 +57,15 @@ pub fn sorted(losses: impl IntoIterator<Item = Loss>) -> Vec<Loss> {
     losses
 }
 
-/// Holds `losses`, by first sequence, against what has come; lists at most `ranges_max` gaps.
+/// Reconciles the sorted `losses` with the sequence numbers in `seen`. Lists at most `ranges_max` gaps.
 pub fn settle(seen: &Intervals, losses: &[Loss], ranges_max: usize) -> Settled {
     let regions = regions(losses);
-    // What a gateway has lost behind the last event that came was acknowledged all the same.
+    // Events lost after the last received one were also acknowledged to their senders.
     let is_whole = |region: &&Region| region.events > region.last - region.first;
     let acknowledged = regions.iter().filter(is_whole).fold(seen.highest(), |end, region| {
         if region.first <= end.saturating_add(1) { end.max(region.last) } else { end }
     });
-    // Below the floor single sequences are not known any more, but how many did not come.
+    // Below the floor, only the number of absent events is known, not their sequence numbers.
     let mut below = seen.absent_below_floor();
     let (mut lost, mut told) = (0, Vec::new());
     for region in regions.iter().filter(|region| region.first <= acknowledged) {
@@ -98,7 +99,7 @@ fn regions(losses: &[Loss]) -> Vec<Region> {
     regions
 }
 
-/// The parts of `gap` that lie in none of `ranges`, which are in order.
+/// Returns the parts of a gap that none of the sorted `ranges` covers.
 fn without((first, last): (u64, u64), ranges: &[(u64, u64)]) -> Vec<(u64, u64)> {
     let (mut next, mut parts) = (first, Vec::new());
     for range in ranges.iter().filter(|range| range.1 >= first && range.0 <= last) {
@@ -113,7 +114,8 @@ fn without((first, last): (u64, u64), ranges: &[(u64, u64)]) -> Vec<(u64, u64)> 
     parts
 }
 
-/// Shares `lost` out among the reasons. Together these can say more: what came nevertheless.
+/// Distributes `lost` among the reported reasons. The reports can add up to more, because some reported events arrived
+/// anyway.
 fn reasons(losses: &[Loss], lost: u64) -> Vec<(Box<str>, u64)> {
     let mut reasons: Vec<(Box<str>, u64)> = Vec::new();
     for loss in losses {
@@ -122,7 +124,7 @@ fn reasons(losses: &[Loss], lost: u64) -> Vec<(Box<str>, u64)> {
             None => reasons.push((loss.reason.clone(), loss.events)),
         }
     }
-    // The smallest first: it is the largest number that is a little too large.
+    // Sort ascending, so that the excess is deducted from the largest count.
     reasons.sort_by_key(|(_, events)| *events);
     let mut left = lost;
     for (_, events) in &mut reasons {
@@ -168,14 +170,14 @@ mod tests {
     #[test]
     fn losses_at_the_end_count_and_survivors_that_are_on_their_way_are_not_missing() {
         assert_eq!(settle(&seen([]), &[loss(1, 7, 7, "full")], 16).acknowledged, 7);
-        // Of 1 to 100 a half is left; ten of them came.
+        // Thinning left half of events 1 to 100, and ten of those arrived.
         let halves = (1..=19).step_by(2);
         let settled = settle(&seen(halves), &[loss(1, 100, 50, "thinned")], 16);
         assert_eq!((settled.acknowledged, settled.lost, settled.missing), (19, 9, 0));
     }
 
     proptest! {
-        /// A stream of which every event came, or was lost and reported in one way or another, or neither. Some are both.
+        /// Each event of the stream arrived, was reported lost in some form, both, or neither.
         #[test]
         fn the_sums_agree_with_a_list_of_everything(
             fates in prop::collection::vec(0..6_u8, 1..120),
@@ -184,7 +186,7 @@ mod tests {
             let of = |wanted: &[u8]| -> BTreeSet<u64> {
                 (1..).zip(&fates).filter(|(_, fate)| wanted.contains(fate)).map(|(seq, _)| seq).collect()
             };
-            // 0, 1, 2: came. 3: lost. 4: came and reported. 5: nobody knows.
+            // 0, 1, 2: arrived. 3: lost. 4: arrived and reported lost. 5: missing.
             let mut came = of(&[0, 1, 2, 4]);
             came.insert(fates.len() as u64 + 1);
             let reported = of(&[3, 4]);
@@ -196,7 +198,7 @@ mod tests {
             prop_assert_eq!((exact.lost, exact.missing), (lost.len() as u64, missing.len() as u64));
             let listed: Vec<u64> = exact.missing_ranges.iter().flat_map(|(first, last)| *first..=*last).collect();
             prop_assert_eq!(listed, missing);
-            // In ranges with counts only: still nothing is counted twice or left out.
+            // With losses merged into counted ranges, every event is still counted exactly once.
             let merged: Vec<Loss> = reported.iter().copied().collect::<Vec<_>>().chunks(width)
                 .map(|part| loss(part[0], part[part.len() - 1], part.len() as u64, "thinned")).collect();
             let merged = settle(&seen(came.iter().copied()), &merged, 16);

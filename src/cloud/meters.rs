@@ -1,4 +1,4 @@
-//! The cloud's metrics, per lane and sink.
+//! Defines the cloud's Prometheus metrics per lane and sink.
 
 use std::sync::Arc;
 
@@ -12,10 +12,9 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use super::board::LaneBoard;
 
-/// Bounds of the commit histogram in seconds: an SSD's sync to a stalled disk.
+/// Bucket bounds of the commit histogram in seconds, from an SSD sync to a stalled disk.
 const COMMIT_SECONDS: [f64; 10] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 10.0];
 
-/// Labels of a lane's metrics in one sink.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Lane {
     lane: String,
@@ -31,30 +30,30 @@ impl From<(&str, &str)> for Lane {
 tidegate_common::metrics! {
     /// Metrics of one lane in one sink. Clones share their values.
     pub struct Meters of Lane in AllMeters {
-        pub received: Counter = "cloud_received", "Messages taken from Pulsar, repetitions included";
-        pub stored: Counter = "cloud_stored", "Events stored";
-        pub duplicates: Counter = "cloud_duplicates", "Messages that repeated an earlier one and were removed";
-        /// Pulsar does this after a reconnect or a restart.
-        pub redelivered: Counter = "cloud_redelivered", "Messages that Pulsar delivered again and were removed";
-        /// These events are from other producers, or exceed a limit of the audit.
+        pub received: Counter = "cloud_received", "Messages received from Pulsar, including duplicates";
+        pub stored: Counter = "cloud_stored", "Events committed to the sink";
+        pub duplicates: Counter = "cloud_duplicates", "Messages removed as duplicates of an earlier message";
+        /// Pulsar redelivers unacknowledged messages after a reconnect or a restart.
+        pub redelivered: Counter = "cloud_redelivered", "Messages removed because Pulsar redelivered them";
+        /// These events come from producers other than Tidegate, or exceed a limit of the audit.
         pub unchecked: Counter = "cloud_unchecked",
-            "Events stored without knowing for sure that they had not come before";
-        pub undecodable: Counter = "cloud_undecodable", "Messages that could not be decoded and were passed over";
-        /// An entry is a batch of messages.
+            "Events stored without a reliable duplicate check";
+        pub undecodable: Counter = "cloud_undecodable", "Messages skipped because they could not be decoded";
+        /// A Pulsar entry is one message or one batch of messages.
         pub acknowledged: Counter = "cloud_acknowledged_entries", "Entries acknowledged to Pulsar";
-        pub commit_seconds: Histogram = "cloud_commit_seconds", "Time of one commit", Histogram::new(COMMIT_SECONDS);
+        pub commit_seconds: Histogram = "cloud_commit_seconds", "Duration of a commit to the sink", Histogram::new(COMMIT_SECONDS);
         pub files: Counter = "cloud_files", "Files completed";
-        pub raw_bytes: Counter = "cloud_raw_bytes", "Bytes of lines stored";
-        pub compressed_bytes: Counter = "cloud_compressed_bytes", "Bytes given to the disk or the database";
-        pub restarts: Counter = "cloud_consumer_restarts", "Consumers made again after a failure";
-        pub sink_failures: Counter = "cloud_sink_failures", "Failures to store";
-        pub refused: Counter = "cloud_refused", "Events that the sink refused and that are kept aside";
-        pub uploaded: Counter = "cloud_uploaded_files", "Files that a bucket has taken";
-        pub missing: Gauge = "cloud_missing", "Sequences that have not come";
+        pub raw_bytes: Counter = "cloud_raw_bytes", "Bytes of NDJSON stored, before compression";
+        pub compressed_bytes: Counter = "cloud_compressed_bytes", "Bytes written to the disk or the database";
+        pub restarts: Counter = "cloud_consumer_restarts", "Consumer restarts after a failure";
+        pub sink_failures: Counter = "cloud_sink_failures", "Failures to open or write to the sink";
+        pub refused: Counter = "cloud_refused", "Events that the sink rejected and that are stored separately";
+        pub uploaded: Counter = "cloud_uploaded_files", "Files uploaded to the bucket";
+        pub missing: Gauge = "cloud_missing", "Events that have not arrived and were not reported as lost";
     }
 }
 
-/// Which lanes this process stores, read when somebody asks.
+/// Exports which lanes this process stores, computed at scrape time.
 #[derive(Debug)]
 pub struct Storing(pub Arc<[LaneBoard]>);
 
@@ -62,11 +61,12 @@ impl Collector for Storing {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let storing = Family::<Lane, Gauge>::default();
         for lane in self.0.iter().map(LaneBoard::status) {
-            // Who waits for another process's end is ready, and that one may be cut off as well.
+            // A standby process counts as ready, but does not prove that the lane is stored: the owner may be
+            // disconnected too.
             let is_storing = lane.ready && !lane.standby;
             storing.get_or_create(&Lane { lane: lane.lane, sink: lane.sink }).set(i64::from(is_storing));
         }
-        let help = "1 while this process reads the lane and stores it";
+        let help = "1 while this process consumes and stores the lane";
         storing.encode(to.encode_descriptor("cloud_storing", help, None, MetricType::Gauge)?)
     }
 }

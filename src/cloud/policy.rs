@@ -1,80 +1,71 @@
-//! Policy in Rego that can veto a document, whoever signed it: evaluated before the document goes to anybody. [pure]
+//! Evaluates a Rego policy that can veto a document before any gateway gets it, regardless of who signed it. [pure]
 //!
-//! A policy is a package `tidegate` with a set of messages, `deny`; a document passes when there is none. It sees what the
-//! document sets (`config::diff::policy_input`), and nothing of any gateway. Whatever goes wrong is a veto.
+//! A policy is a package `tidegate` with a set of messages named `deny`. A document passes if the set is empty. The
+//! input is what the document sets (`config::diff::policy_input`), without any gateway data. Any evaluation error
+//! counts as a veto.
 
 use regorus::{Engine, Value};
 
 use tidegate_config::diff::policy_input;
 use tidegate_config::overlay::Overlaid;
 
-/// Largest policy. A real one has a few hundred lines.
+/// Maximum size of a policy, in bytes. Real policies have a few hundred lines.
 pub const POLICY_BYTES_MAX: usize = 64 * 1024;
 
-/// Deepest brackets within brackets: regorus 0.5.0 parses and evaluates them on the stack, without a limit of its own
-/// (1000 overflowed a stack of 2 MiB in a debug build, which ends the process).
+/// Maximum bracket nesting depth. regorus 0.5.0 parses and evaluates recursively without a limit. A depth of 1000
+/// overflowed a 2 MiB stack in a debug build, which aborts the process.
 const NESTING_MAX: usize = 64;
 
-/// Most reasons that are told.
+/// Maximum number of denial reasons returned for one document.
 const REASONS_MAX: usize = 50;
 
-/// The rule that lists the reasons.
+/// Path of the Rego rule that lists the denial reasons.
 const DENY: &str = "data.tidegate.deny";
 
-/// Why a policy says nothing.
+/// An error in loading or evaluating a policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
-    /// It is too large.
-    #[error("{name}: has {bytes} bytes; a policy has at most {POLICY_BYTES_MAX}")]
+    #[error("{name}: the policy has {bytes} bytes, the limit is {POLICY_BYTES_MAX}")]
     TooLarge {
-        /// The policy.
         name: String,
-        /// As many as there are.
         bytes: usize,
     },
-    /// Its brackets are too deep.
-    #[error("{name}:{line}: more than {NESTING_MAX} brackets within each other; split the rule")]
+    #[error("{name}:{line}: brackets are nested more than {NESTING_MAX} levels deep; split the rule")]
     TooDeep {
-        /// The policy.
         name: String,
-        /// From 1.
+        /// Line number, starting at 1.
         line: usize,
     },
-    /// It is no Rego.
-    #[error("{name}: is no policy: {why}")]
+    #[error("{name}: invalid Rego policy: {why}")]
     Syntax {
-        /// The policy.
         name: String,
-        /// The interpreter's words.
+        /// Error message from the Rego interpreter.
         why: String,
     },
-    /// It has no `deny`, or something else under that name.
     #[error(
-        "{name}: has no set \"deny\" in package tidegate; write: package tidegate, and rules such as: deny contains \"why\" if {{ … }}"
+        "{name}: the policy has no set \"deny\" in package tidegate; start with `package tidegate` and add rules \
+         such as: deny contains \"why\" if {{ … }}"
     )]
     NoDeny {
-        /// The policy.
         name: String,
     },
-    /// It failed.
-    #[error("{name}: cannot be evaluated, so nothing passes: {why}")]
+    #[error("{name}: the policy cannot be evaluated, so the document is rejected: {why}")]
     Failed {
-        /// The policy.
         name: String,
-        /// The interpreter's words.
+        /// Error message from the Rego interpreter.
         why: String,
     },
 }
 
-/// A policy that has been read.
+/// A parsed Rego policy for configuration documents.
 pub struct Policy {
     name: String,
-    // Parsed once; a clone of it is evaluated, so that no document sees another.
+    // Parsed once. Each evaluation uses a clone, so that no state carries over between documents.
     engine: Engine,
 }
 
 impl Policy {
-    /// Reads the policy in `text`; errors call it `name`.
+    /// Parses the policy in `text`. `name` identifies it in error messages.
     pub fn read(name: &str, text: &str) -> Result<Self, PolicyError> {
         let named = || name.to_owned();
         if text.len() > POLICY_BYTES_MAX {
@@ -91,12 +82,12 @@ impl Policy {
             return Err(PolicyError::NoDeny { name: named() });
         }
         let policy = Self { name: named(), engine };
-        // With nothing to deny it must come to a set.
+        // Check with an empty input that `deny` evaluates to a set.
         policy.evaluate(Value::new_object())?;
         Ok(policy)
     }
 
-    /// The reasons why `document` must not go to anybody; none: it may.
+    /// Returns the reasons why the policy denies `document`. An empty list means that it passes.
     pub fn reasons(&self, document: &Overlaid) -> Result<Vec<String>, PolicyError> {
         let input = Value::from_json_str(&policy_input(document).to_string())
             .map_err(|e| PolicyError::Failed { name: self.name.clone(), why: e.to_string() })?;
@@ -106,7 +97,7 @@ impl Policy {
     fn evaluate(&self, input: Value) -> Result<Vec<String>, PolicyError> {
         let mut engine = self.engine.clone();
         engine.set_input(input);
-        // A builtin that gets what it cannot take is an error, not a rule that does not hold: it would let pass.
+        // Without strict mode, a builtin with invalid arguments only makes its rule fail, and the document would pass.
         engine.set_strict_builtin_errors(true);
         let denied = engine.eval_rule(DENY.to_owned()).map_err(|e| match e.to_string() {
             why if why == "not a valid rule path" => PolicyError::NoDeny { name: self.name.clone() },
@@ -121,7 +112,8 @@ impl Policy {
     }
 }
 
-/// The line where brackets are deeper than they may be. Text and comments count as well: it errs on the safe side.
+/// Returns the first line where nesting exceeds [`NESTING_MAX`]. To be safe, brackets in strings and comments count
+/// too.
 fn too_deep(text: &str) -> Option<usize> {
     let mut depth = 0_usize;
     for (line, code) in text.lines().enumerate() {
@@ -205,8 +197,8 @@ mod tests {
         let read = |text: &str| Policy::read("policy.rego", text).err().map(|e| e.to_string()).unwrap_or_default();
         let no_deny = "policy.rego: has no set \"deny\" in package tidegate";
         for (text, words) in [
-            ("", "policy.rego: is no policy"),
-            ("package tidegate\ndeny contains", "policy.rego: is no policy"),
+            ("", "policy.rego: invalid Rego policy"),
+            ("package tidegate\ndeny contains", "policy.rego: invalid Rego policy"),
             ("package other\ndeny contains \"x\" if { false }", no_deny),
             ("package tidegate\nallow := true", no_deny),
             ("package tidegate\ndeny := true", no_deny),
@@ -226,7 +218,7 @@ mod tests {
         assert_eq!(read(&deep(NESTING_MAX)), "");
         assert_eq!(
             read(&deep(NESTING_MAX + 1)),
-            "policy.rego:3: more than 64 brackets within each other; split the rule"
+            "policy.rego:3: brackets are nested more than 64 levels deep; split the rule"
         );
         // An error in a builtin is a veto.
         let policy = "package tidegate\ndeny contains \"x\" if { to_number(input.log.level) > 3 }";
@@ -235,7 +227,7 @@ mod tests {
         assert!(matches!(failed, Err(PolicyError::Failed { .. })), "{failed:?}");
     }
 
-    /// One document's answer does not depend on those before it.
+    /// The result for a document does not depend on earlier evaluations.
     #[test]
     fn a_policy_is_used_again() {
         let policy = Policy::read("policy.rego", EXAMPLE).unwrap();

@@ -1,22 +1,24 @@
-//! Which events came lately of streams that an account has no room for, as far as a bounded memory goes. [pure]
+//! Detects duplicates, in bounded memory, for streams that exceed the checkpoint's limits. [pure]
 //!
-//! Whoever may write to a topic can invent any number of streams. So there are two parts (a segmented LRU): a stream begins on probation, and one that
-//! has had many events is protected from all that begin.
+//! Anyone with write access to a topic can invent any number of streams, so the cache is a segmented LRU. A new stream
+//! starts on probation. After enough events it becomes protected, and new streams can no longer evict it.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::intervals::{Intervals, Outcome};
 
-/// Most streams of each part: as many as the fleet that we design for has gateways. At worst both take some 30 MB.
+/// Maximum number of streams in each LRU segment, equal to the fleet size we design for. Both segments together take at
+/// most about 30 MB.
 const STREAMS_MAX: usize = 10_000;
 
-/// A stream with so many different events is protected. Minutes for a gateway; to push out all that are, a million events.
+/// Number of distinct events after which a stream is protected. A gateway reaches this in minutes, while evicting all
+/// protected streams takes a million events.
 const PROTECTED_FROM: u64 = 100;
 
-/// Most intervals of a stream: two or three are usual.
+/// Maximum number of intervals per cached stream. Two or three are typical.
 const INTERVALS_MAX: usize = 16;
 
-/// The streams.
+/// Segmented LRU cache of the sequence numbers seen in each stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recent {
     probation: Lru,
@@ -24,7 +26,7 @@ pub struct Recent {
 }
 
 impl Recent {
-    /// Notes that sequence `seq` of `stream` came; whether it is known that it had come before.
+    /// Records sequence number `seq` of `stream`, and returns whether it is a known duplicate.
     pub fn observe(&mut self, stream: &str, seq: u64) -> bool {
         let mut seen = self.protected.take(stream).or_else(|| self.probation.take(stream)).unwrap_or_default();
         let is_known = seen.insert(seq) == Outcome::Known;
@@ -38,10 +40,10 @@ impl Recent {
     }
 }
 
-/// Streams in the order of their last events.
+/// Streams ordered by their most recent event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Lru {
-    /// When each had its last event, and which it had.
+    /// The last-use counter and the seen sequence numbers of each stream.
     streams: HashMap<Box<str>, (u64, Intervals)>,
     by_use: BTreeMap<u64, Box<str>>,
     uses: u64,
@@ -54,7 +56,7 @@ impl Lru {
         Some(seen)
     }
 
-    /// Adds `stream`, which is not there; returns the one that has to go for it.
+    /// Inserts `stream`, which must not be present, and returns the stream evicted for it, if any.
     fn put(&mut self, stream: Box<str>, seen: Intervals) -> Option<(Box<str>, Intervals)> {
         self.uses += 1;
         self.by_use.insert(self.uses, stream.clone());

@@ -1,4 +1,4 @@
-//! Runs the cloud mode: starts it, and stops it in the order in which nothing is lost.
+//! Starts the cloud mode, and shuts it down in an order that loses no events.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,23 +17,23 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::Trace;
 
-/// How long the cloud mode may take to store and acknowledge what it holds.
+/// Time limit at shutdown for committing and acknowledging the events in memory.
 const STOP_CLOUD_MAX: Duration = Duration::from_secs(15);
 
-/// How long the last spans may take to their collector.
+/// Time limit at shutdown for exporting the remaining spans.
 const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
 
 impl From<StartError> for AppError {
     fn from(e: StartError) -> Self {
         match e {
-            // Its disk may be mounted later than this process starts.
+            // The directory's disk may be mounted after this process starts.
             StartError::Directory { .. } => unavailable(e),
             _ => setup(e),
         }
     }
 }
 
-/// Runs the cloud mode until it is asked to stop. Returns when what it held is stored and acknowledged.
+/// Runs the cloud mode until shutdown is requested. Returns once the events in memory are stored and acknowledged.
 pub fn run(config: CloudConfig) -> Result<(), AppError> {
     let listener = api::bind(&config.http).map_err(unavailable)?;
     run::run(run_cloud(config, listener))
@@ -47,15 +47,16 @@ async fn run_cloud(config: CloudConfig, listener: Bound) -> Result<(), AppError>
     spans::start(&spans, collector(&config, address.port()), &clock, &metrics);
     let boards = super::start(&tasks, &config, listener, clock, &metrics)?;
     tracing::info!(pulsar = config.pulsar.service, http = %address, version = env!("CARGO_PKG_VERSION"), "cloud started");
-    // It answers; whether Pulsar does is in the line, and no reason to start it anew.
+    // The service is ready once the API listens. A Pulsar outage shows in the status line and is no reason for a
+    // restart.
     stop.requested(&[&tasks], Service::ready(&tasks, move || line(&boards))).await;
     let in_time = tasks.stop(STOP_CLOUD_MAX).await;
     spans.stop(STOP_SPANS_MAX).await;
     ended(&[&tasks], in_time)
 }
 
-/// Where the spans of a cloud process go whose interface is at `port`. It has no name: Prometheus, too, tells it from others by host and
-/// port.
+/// Returns the span collector settings. A cloud process has no name, so host and API `port` identify it, as they do in
+/// Prometheus.
 fn collector(config: &CloudConfig, port: u16) -> Collector {
     let Trace { otlp, token_file, ca_file } = config.trace.clone();
     let instance = format!("{}:{port}", machine::name().unwrap_or_default());
@@ -63,17 +64,17 @@ fn collector(config: &CloudConfig, port: u16) -> Collector {
     Collector { url: otlp, token_file, trust: Box::new(trust), sample: 0.0, mode: "cloud", instance }
 }
 
-/// A running cloud process in one line, for the service manager.
+/// Returns a one-line status for the service manager.
 fn line(boards: &[LaneBoard]) -> String {
     let lanes: Vec<LaneStatus> = boards.iter().map(LaneBoard::status).collect();
     match lanes.iter().find(|lane| !lane.ready) {
         None => {
             let names: BTreeSet<&str> = lanes.iter().map(|lane| lane.lane.as_str()).collect();
-            format!("reads {} lanes", names.len())
+            format!("consuming {} lanes", names.len())
         }
         Some(lane) => {
             let why = lane.problems.values().next().map_or("connecting", |problem| problem.text.as_str());
-            format!("does not store lane {} in {}: {why}", lane.lane, lane.sink)
+            format!("not storing lane {} in {}: {why}", lane.lane, lane.sink)
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Live events of a lane that another process stores: read beside it, for as long as somebody listens here. What came twice is shown
-//! twice, for only the store knows.
+//! Feeds the live stream while another process stores the lane, for as long as this process has subscribers. Duplicates
+//! are not removed, because only the lane writer can detect them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,17 +12,17 @@ use super::line::{self, Attributes, Place};
 use super::store::{Chunk, shown};
 use super::stream::Live;
 
-/// How often it looks who stores the lane and whether anybody listens.
+/// Interval between checks of whether this process is on standby and has subscribers.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Shows the events of `lane` to `live` while another process stores them; until this one ends.
+/// Forwards the events of `lane` to `live` whenever another process stores the lane. Runs until shutdown.
 pub async fn run(lane: Lane, live: Live) {
     let is_due = || lane.board.is_elsewhere() && live.wanted();
     while !lane.stopping.is_cancelled() {
         if is_due() {
             let over = lane.stopping.child_token();
             let (chunks, received) = mpsc::channel(CHUNKS);
-            // Its troubles are told by a board of its own: storing goes on without it.
+            // Use a detached monitor, because a failure of this consumer does not affect storage.
             let reads =
                 Lane { purpose: Purpose::Show, board: lane.board.unseen(), stopping: over.clone(), ..lane.clone() };
             let watch = async {

@@ -1,6 +1,8 @@
-//! The store of one lane in one sink: takes what its consumers read, removes duplicates, hands the rest to the sink, and at every
-//! commit first has it keep events and account in one step, then lets the consumers acknowledge. One thread for each, so that
-//! compression, disk and database never hold up anything else. A database works on a commit while the next one is filled.
+//! Writes one lane to one sink. Removes duplicates, commits events and checkpoint atomically, and then lets the
+//! consumers acknowledge.
+//!
+//! Each writer has its own thread, so compression, disk and database never block other work. A database sink processes
+//! one commit while the next one is being filled.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -23,76 +25,72 @@ use tidegate_common::event::Timestamp;
 use tidegate_common::observe::spans::{self, Span, Subject};
 use tidegate_common::sys::pulse::Work;
 
-/// Commit after so many bytes, whatever the time: what a crash repeats at most, with what is in flight.
+/// Number of uncommitted bytes that forces a commit. Together with the data in flight, this bounds what is redelivered
+/// after a crash.
 const COMMIT_BYTES: u64 = 16 << 20;
 
-/// While a commit goes on, the next one grows up to so much before it waits: small batches would have the database wait for its disk.
+/// Size to which the next commit may grow while one is in progress, before the writer waits. Small batches would leave
+/// the database waiting for its disk.
 const BUSY_BYTES: u64 = 2 << 20;
 
-/// A sink that gets nothing is asked so often whether it still is there, and ours.
+/// Interval at which an idle writer checks that its sink is reachable and that it still owns the lane.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// A message's place in its partition, in the order of the topic.
+/// Position of a message in its partition, ordered as in the topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// The entry (a batch or a single message).
     pub entry: Entry,
-    /// Which message of the entry.
+    /// Index of the message within its entry.
     pub index: u32,
 }
 
-/// An entry of a partition; what Pulsar acknowledges as a whole.
+/// ID of a Pulsar entry, which holds one message or one batch and is acknowledged as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
-    /// The ledger it is in.
+    /// BookKeeper ledger ID.
     pub ledger: u64,
-    /// Its number in the ledger.
+    /// Entry ID within the ledger.
     pub entry: u64,
 }
 
-/// Where to say up to which entry of a partition everything is stored.
+/// Channel on which the writer publishes the last committed entry of a partition.
 pub type Acks = Arc<watch::Sender<Option<Entry>>>;
 
-/// One message.
 #[derive(Debug)]
 pub struct Received {
-    /// Where it stood.
     pub at: Position,
-    /// No message of its entry comes after it.
+    /// Whether this is the last message of its entry.
     pub ends_entry: bool,
-    /// Metadata and data.
     pub payload: Payload,
 }
 
-/// Messages of one partition, in order.
+/// Consecutive messages of one partition, passed from its consumer to the lane writer.
 #[derive(Debug)]
 pub struct Chunk {
-    /// The partition.
     pub partition: u32,
-    /// Its topic is another one than that of which something is stored: positions begin anew.
+    /// Whether the topic was replaced, which invalidates the stored position of this partition.
     pub anew: bool,
-    /// Of this partition, as long as it is read.
+    /// Channel for telling the partition's consumer what it may acknowledge.
     pub acks: Acks,
-    /// The messages.
     pub messages: Vec<Received>,
-    /// The last entry among them that holds nothing to store.
+    /// The last entry in this chunk that has no storable message.
     pub empty: Option<Entry>,
 }
 
-/// The store of one lane in one sink.
+/// Deduplicates the events of one lane and commits them to one sink.
 pub struct Store {
     sink: Box<dyn LaneSink>,
     commit_after: Duration,
     account: Account,
     partitions: BTreeMap<u32, Partition>,
-    /// The line of the event at hand, where anybody wants it.
+    /// Buffer for the current event as NDJSON, filled only if the sink or the live stream needs it.
     line: Vec<u8>,
     raw_bytes: u64,
     stored: u64,
     dirty_since: Option<Instant>,
-    /// The commit that goes on.
+    /// The commit in progress, if any.
     begun: Option<Begun>,
-    /// Of events since the last commit whose traces are recorded, with their sequences.
+    /// Spans of the traced events since the last commit, with their sequence numbers.
     spans: Vec<(Option<u64>, Span)>,
     board: LaneBoard,
     meters: Meters,
@@ -101,18 +99,18 @@ pub struct Store {
 
 #[derive(Debug, Default)]
 struct Partition {
-    /// The last entry of which every message was handled since the last commit, and how many such entries.
+    /// The last fully handled entry since the previous commit. `entries` counts such entries.
     complete: Option<Entry>,
     entries: u64,
     acks: Option<Acks>,
 }
 
-/// A commit, and what is to be said once it counts.
+/// A commit in progress, with the acknowledgments and statistics to publish once it is durable.
 struct Begun {
     at: Instant,
     streams: Vec<(Box<str>, Summary)>,
     without_stream: u64,
-    /// For each partition up to which entry it goes, and how many those are.
+    /// For each partition: the acknowledgment channel, the last entry in the commit, and the number of entries.
     entries: Vec<(Acks, Entry, u64)>,
     raw_bytes: u64,
     events: u64,
@@ -120,7 +118,7 @@ struct Begun {
 }
 
 impl Store {
-    /// Goes on from what the sink has kept: itself, and the account of it.
+    /// Creates a writer that resumes from the sink's stored checkpoint.
     pub fn new(
         (sink, account): (Box<dyn LaneSink>, Account),
         commit_after: Duration,
@@ -148,17 +146,17 @@ impl Store {
         }
     }
 
-    /// How far each partition is stored.
+    /// Returns the last stored position of each partition.
     pub fn through(&self) -> &BTreeMap<u32, Position> {
         &self.account.through
     }
 
-    /// Stores what comes from `chunks` until all senders are gone; commits the rest before it returns.
+    /// Stores messages from `chunks` until all senders are dropped, then makes a final commit.
     pub fn run(mut self, mut chunks: mpsc::Receiver<Chunk>, runtime: &Handle) -> Result<(), SinkError> {
-        let work = Work::new(format!("store of lane {}", self.board.lane()));
+        let work = Work::new(format!("writer of lane {}", self.board.lane()));
         loop {
             let next = self.next(&mut chunks, runtime)?;
-            // A database that does not answer is no reason to start this process anew.
+            // The watchdog covers only local sinks: an unresponsive database is no reason to restart this process.
             let _piece = self.sink.is_here().then(|| work.begin());
             match next {
                 Next::Chunk(chunk) => {
@@ -178,7 +176,8 @@ impl Store {
                         let missing = self.board.streams(theirs.audit.summaries(), theirs.without_stream);
                         self.meters.missing.set(missing.try_into().unwrap_or(i64::MAX));
                     }
-                    // A server that answers, and has everything: what it refused before is over. A disk that was full says so at a commit.
+                    // A reachable database with nothing uncommitted has recovered. A disk that was full proves its
+                    // recovery only by a commit.
                     if !self.sink.is_here() && self.dirty_since.is_none() {
                         self.board.solved(self.board.sink());
                     }
@@ -198,7 +197,7 @@ impl Store {
         }
     }
 
-    /// What comes while a commit goes on is taken for the next one.
+    /// Waits for the next input. Chunks that arrive during a commit go into the following one.
     fn next(&mut self, chunks: &mut mpsc::Receiver<Chunk>, runtime: &Handle) -> Result<Next, SinkError> {
         match chunks.try_recv() {
             Ok(chunk) => return Ok(Next::Chunk(chunk)),
@@ -241,7 +240,7 @@ impl Store {
         self.raw_bytes >= COMMIT_BYTES || self.sink.is_full()
     }
 
-    /// When the next commit must be.
+    /// Returns the deadline of the next commit.
     fn due(&self) -> Option<Instant> {
         let commit = self.dirty_since.map(|since| since + self.commit_after);
         commit.into_iter().chain(self.sink.due()).min()
@@ -277,7 +276,8 @@ impl Store {
         let attributes = Attributes::of(payload);
         let position = attributes.position();
         match position {
-            // A table knows its rows by their place in Pulsar. It may have lost some that the account goes beyond: with a replica that took over.
+            // A database deduplicates rows by Pulsar position. After a failover to a replica, it may lack rows that the
+            // checkpoint covers.
             None if again && !self.sink.is_here() => {}
             None if again => {
                 self.meters.redelivered.inc();
@@ -288,12 +288,12 @@ impl Store {
                 self.meters.unchecked.inc();
             }
             Some((stream, seq)) => {
-                // Whatever a producer claims, the account's times are ones that every sink can hold.
+                // Clamp the producer's publish time to a range that every sink can store.
                 let published = i64::try_from(payload.metadata.publish_time).unwrap_or(i64::MAX);
                 let at_ms = Timestamp::from_unix_ms(published).unix_ms();
                 match self.account.audit.observe(stream, seq, Arrival { partition, at_ms, again }) {
                     Verdict::New => {}
-                    // It is told by its place, as what came from no gateway.
+                    // Detect the redelivery by its position, as for events without a stream.
                     Verdict::Unchecked if again && self.sink.is_here() => {
                         self.meters.redelivered.inc();
                         return Ok(());
@@ -333,7 +333,8 @@ impl Store {
         Ok(())
     }
 
-    /// Begins a commit, after the end of the one before. Where the sink does it at once, it has ended afterwards.
+    /// Waits for the previous commit and starts the next one. With a synchronous sink, the commit is complete on
+    /// return.
     fn commit(&mut self) -> Result<(), SinkError> {
         self.end_commit()?;
         let at = Instant::now();
@@ -362,7 +363,7 @@ impl Store {
         Ok(())
     }
 
-    /// Waits for the commit that goes on, if one does.
+    /// Waits for the commit in progress, if there is one.
     fn end_commit(&mut self) -> Result<(), SinkError> {
         if let Some(begun) = self.begun.take() {
             let committed = self.sink.committed()?;
@@ -371,7 +372,7 @@ impl Store {
         Ok(())
     }
 
-    /// A commit counts: Pulsar may forget what is in it.
+    /// Publishes a durable commit: releases the acknowledgments and updates the status and metrics.
     fn tell(&self, begun: Begun, committed: Committed) {
         self.board.committed();
         let streams = begun.streams.iter().map(|(name, summary)| (&**name, summary.clone()));
@@ -381,7 +382,7 @@ impl Store {
             self.meters.acknowledged.inc_by(entries);
         }
         self.meters.missing.set(missing.try_into().unwrap_or(i64::MAX));
-        // What the sink had already, although the account did not say so, was stored before.
+        // Events that the sink already had count as redelivered, even though the checkpoint did not cover them.
         self.meters.redelivered.inc_by(committed.repeated);
         self.meters.stored.inc_by(begun.events.saturating_sub(committed.repeated));
         self.meters.raw_bytes.inc_by(begun.raw_bytes);
@@ -401,7 +402,8 @@ impl Store {
     }
 }
 
-/// An event for the listeners: its line, and where in it the data begins.
+/// Builds a live stream event from an NDJSON line and the offset of its data. Omits the data if the line exceeds
+/// [`LINE_BYTES_MAX`].
 pub fn shown(
     lane: &Arc<str>,
     (line, data_at): (&[u8], usize),
@@ -424,7 +426,7 @@ pub fn shown(
     }
 }
 
-/// `None`: the event's trace is not recorded.
+/// Starts a span for the event, or returns `None` if its trace is not sampled.
 fn begin_span(attributes: &Attributes<'_>) -> Option<Span> {
     let [id, source, ty] = [attributes.id, attributes.source, attributes.ty].map(Option::unwrap_or_default);
     spans::cloud(Subject { traceparent: attributes.traceparent?, tracestate: attributes.tracestate, id, source, ty })

@@ -1,12 +1,12 @@
-//! Events as they come, for whoever listens now: by Server-Sent Events and by WebSocket, up to a hundred thousand at a time.
+//! Streams events live to up to 100,000 subscribers over Server-Sent Events (SSE) and WebSocket.
 //!
 //! ```text
-//! store ─► ring of the last events ─► pump: wakes listeners, some at a time ─┬─► feed ─► socket   (WebSocket)
-//!                                                                            └─► feed ─► hyper    (Server-Sent Events)
+//! lane writer ─► ring buffer ─► pump: wakes subscribers in groups ─┬─► subscription ─► socket (WebSocket)
+//!                                                                  └─► subscription ─► hyper (SSE)
 //! ```
-//! Nobody is waited for. The store puts an event into the ring and goes on; each listener reads on from where it stands, is told
-//! how many events it missed when the ring has left it behind, and is dropped when that goes on. All share the same bytes. Without
-//! listeners an event costs one look at a flag.
+//! The lane writer never waits for a subscriber. Each subscriber reads the ring buffer from its own position. One that
+//! falls behind is told how many events it missed, and is disconnected if that keeps happening. All subscribers share
+//! the same bytes. Without subscribers, an event costs one check of a flag.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -34,75 +34,72 @@ mod filter;
 mod ring;
 pub mod socket;
 
-/// Longest line that is passed on whole; of a longer one the data is left out.
+/// Maximum size of a streamed event, in bytes. Larger events are sent without their data.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// A listener that the ring left behind this often without ever catching up is dropped.
+/// Number of times a subscriber may fall out of the ring buffer, without catching up in between, before it is
+/// disconnected.
 const LAGS_MAX: u32 = 16;
 
-/// Events that a listener takes at a time: what is written in one call.
+/// Maximum number of events sent to a subscriber in one write.
 const TAKE_MAX: usize = 64;
 
-/// A sign of life is sent after this long without events, so that both ends notice a dead connection.
+/// Idle time after which a keep-alive is sent, so that both ends notice a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// Listeners are woken at most this often: what comes faster goes out together.
+/// Minimum interval between wake-ups of subscribers. Events that arrive faster are sent together.
 const PACE: Duration = Duration::from_millis(10);
 
-/// Groups in which listeners are woken: 49 in each when there are a hundred thousand.
+/// Number of wake-up groups. With 100,000 subscribers, each group has 49.
 const GROUPS: usize = 2048;
 
-/// After so many the others have their turn: a hundred thousand tasks at once would stand in the way of those that read Pulsar.
+/// Number of subscribers to wake before yielding. Waking 100,000 tasks in one go would starve the Pulsar consumers.
 const WOKEN_MAX: usize = 32;
 
-/// Most listeners by Server-Sent Events: HTTP keeps more than ten times as much for each of them as WebSocket does.
+/// Maximum number of SSE subscribers. Each needs over ten times the memory of a WebSocket subscriber.
 const BY_EVENTS_MAX: usize = 10_000;
 
-/// How long events are kept for listeners to come back when none is left, at least; at most twice as long.
+/// Minimum time for which events stay buffered after the last subscriber leaves, so that it can resume. The maximum is
+/// twice this.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// Open files that are not for listeners: files, connections to Pulsar, requests.
+/// File descriptors reserved for uses other than subscribers: files, Pulsar connections and API requests.
 const OTHER_FILES: u64 = 1000;
 
-/// One event, as listeners get it.
+/// An event for the live stream, with the fields that subscribers can filter on.
 #[derive(Clone, Debug)]
 pub struct LiveEvent {
-    /// Its lane.
     pub lane: Arc<str>,
-    /// Its gateway.
     pub node: Option<Box<str>>,
-    /// Its subject.
     pub device: Option<Box<str>>,
-    /// Its type.
     pub ty: Option<Box<str>>,
-    /// Its line, without the line break.
+    /// The event as JSON, without a trailing newline.
     pub line: Bytes,
 }
 
-/// There is no room for another listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0} listeners are connected, which is the limit: http.max_listeners, or what the system lets this process open"
+    "the live stream has reached its limit of {0} subscribers; raise http.max_listeners or the open file limit"
 )]
 pub struct Full(pub usize);
 
-/// The fan-out. Cheap to clone.
+/// Fans events out to all live subscribers. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Live(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     ring: RwLock<Ring>,
-    /// Somebody listens, or did a while ago.
+    /// Whether there is a subscriber, or was one recently.
     is_wanted: AtomicBool,
     is_over: AtomicBool,
-    /// For the pump.
+    /// Wakes the pump when an event arrives.
     news: Notify,
-    /// For the listeners.
+    /// One notifier per wake-up group of subscribers.
     groups: Box<[Notify]>,
     joined: AtomicUsize,
     places: Arc<Semaphore>,
-    /// Of these, those for Server-Sent Events.
+    /// Additional limit that applies to SSE subscribers.
     by_events: Arc<Semaphore>,
     listeners_max: usize,
     meters: Meters,
@@ -110,8 +107,8 @@ struct Inner {
 
 tidegate_common::metrics! {
     struct Meters {
-        listeners: Gauge = "cloud_listeners", "Listeners of the live stream";
-        dropped: Counter = "cloud_listeners_dropped", "Listeners that were dropped because they were too slow";
+        listeners: Gauge = "cloud_listeners", "Subscribers connected to the live stream";
+        dropped: Counter = "cloud_listeners_dropped", "Live stream subscribers disconnected for being too slow";
     }
 }
 
@@ -122,7 +119,7 @@ impl Default for Live {
 }
 
 impl Live {
-    /// For so many listeners, or as many as the system lets this process have.
+    /// Creates a stream for up to `listeners_max` subscribers, or fewer if the open file limit requires it.
     pub fn new(listeners_max: usize, metrics: &Metrics) -> Self {
         let files = limits::raise_open_files(listeners_max as u64 + OTHER_FILES).unwrap_or(OTHER_FILES);
         let possible = files.saturating_sub(OTHER_FILES).max(files / 4);
@@ -145,23 +142,23 @@ impl Live {
         }))
     }
 
-    /// Whether events are to be shown: ask before making one.
+    /// Returns whether the stream needs events. Check this before building a [`LiveEvent`].
     pub fn wanted(&self) -> bool {
         self.0.is_wanted.load(Ordering::Relaxed)
     }
 
-    /// How many listen.
     pub fn listeners(&self) -> usize {
         self.0.listeners_max - self.0.places.available_permits()
     }
 
-    /// Gives `event` to all who listen. Waits for none of them.
+    /// Publishes `event` to all subscribers without waiting for any of them.
     pub fn send(&self, event: LiveEvent) {
         self.change().push(event);
         self.0.news.notify_one();
     }
 
-    /// Begins to listen: after `after`, as far as that is still here, otherwise now.
+    /// Adds a subscriber. It resumes after `after` if that position is still known, and otherwise starts with the next
+    /// event.
     pub fn join(&self, wire: Wire, filter: Filter, after: Option<Place>) -> Result<Feed, Full> {
         let (rooms, most) = match wire {
             Wire::Messages => (vec![&self.0.places], self.0.listeners_max),
@@ -188,7 +185,7 @@ impl Live {
         })
     }
 
-    /// Wakes the listeners when there is something new, until the process ends.
+    /// Wakes the subscribers whenever new events arrive, until shutdown.
     pub async fn pump(self, stopping: CancellationToken) {
         let mut rest = tokio::time::interval(KEPT_FOR);
         let mut joined = 0;
@@ -218,14 +215,15 @@ impl Live {
         }
     }
 
-    /// Forgets the events when nobody has listened since the last time, when `joined` had come; gives how many have now.
+    /// Clears the ring buffer if there has been no subscriber since the previous call. Takes and returns the running
+    /// count of subscriptions.
     fn rest(&self, joined: usize) -> usize {
         let mut ring = self.change();
         let now = self.0.joined.load(Ordering::Relaxed);
         if now == joined && self.wanted() && self.listeners() == 0 {
             self.0.is_wanted.store(false, Ordering::Relaxed);
             let forgotten = std::mem::replace(&mut *ring, Ring::new(new_run()));
-            drop((ring, forgotten)); // in this order: the store may be waiting
+            drop((ring, forgotten)); // unlock first: the lane writer may be waiting
         }
         now
     }
@@ -240,10 +238,10 @@ impl Live {
 }
 
 fn new_run() -> u32 {
-    random::bits() as u32 // any 32 of them
+    random::bits() as u32 // any 32 bits will do
 }
 
-/// Somebody who may be told to leave.
+/// A periodic check that a subscriber's credentials are still valid.
 struct Guest {
     may_stay: Box<dyn FnMut() -> bool + Send + Sync>,
     asked: Instant,
@@ -252,22 +250,22 @@ struct Guest {
 
 impl fmt::Debug for Guest {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Guest").field("is_out", &self.is_out).finish_non_exhaustive()
+        out.debug_struct("AccessRecheck").field("is_revoked", &self.is_out).finish_non_exhaustive()
     }
 }
 
-/// What one listener has to be told.
+/// One subscriber's filter and position in the live stream.
 #[derive(Debug)]
 pub struct Feed {
     live: Live,
     wire: Wire,
     filter: Filter,
-    /// The last event that it was told, or that was not for it.
+    /// Position of the last event that was sent or filtered out.
     at: Place,
     is_new: bool,
-    /// It came back for events that are not here.
+    /// Whether the subscriber asked to resume from a position that is no longer known.
     is_torn: bool,
-    /// There may be more in the ring.
+    /// Whether the ring buffer may hold more events for this subscriber.
     is_behind: bool,
     lags: u32,
     group: usize,
@@ -276,7 +274,8 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Ends it when `may_stay` says no, which is asked as often as there are signs of life, also while events come.
+    /// Ends the subscription once `may_stay` returns `false`. The check runs every [`KEEP_ALIVE`], even while events
+    /// flow.
     pub fn only_while(&mut self, may_stay: impl FnMut() -> bool + Send + Sync + 'static) {
         self.guest = Some(Guest { may_stay: Box::new(may_stay), asked: Instant::now(), is_out: false });
     }
@@ -290,10 +289,10 @@ impl Feed {
         guest.is_out
     }
 
-    /// Waits until there is something to write, and puts it into `out`. `false`: nothing comes after it. Can be dropped while it
-    /// waits.
+    /// Waits for output and appends it to `out`. Returns `false` if the subscription ends after this output. Cancel
+    /// safe.
     pub async fn fill(&mut self, out: &mut VecDeque<Bytes>) -> bool {
-        // A listener that is never caught up must not keep others from this thread.
+        // A subscriber that never catches up must not starve other tasks on this thread.
         tokio::task::coop::consume_budget().await;
         if self.is_out() {
             return false;
@@ -302,14 +301,14 @@ impl Feed {
         let silent_until = Instant::now() + KEEP_ALIVE;
         loop {
             let mut news = std::pin::pin!(live.0.groups[self.group].notified());
-            // From here on it is woken: what comes after the look into the ring is not missed.
+            // Register before reading the ring buffer, so that no wake-up is missed.
             news.as_mut().enable();
             let goes_on = self.take(out) && !self.is_over();
             if !goes_on || !out.is_empty() {
                 return goes_on;
             }
             let is_silent = if self.is_behind {
-                // Nobody wakes it for what is in the ring already.
+                // No wake-up comes for events that are already in the ring buffer.
                 tokio::task::yield_now().await;
                 Instant::now() >= silent_until
             } else {
@@ -322,20 +321,21 @@ impl Feed {
         }
     }
 
-    /// The listener is too slow, and is dropped.
+    /// Counts a subscriber that is disconnected for being too slow.
     fn dropped(&self) {
         self.live.0.meters.dropped.inc();
     }
 
-    /// The process ends.
+    /// Returns whether the process is shutting down.
     fn is_over(&self) -> bool {
         self.live.0.is_over.load(Ordering::Relaxed)
     }
 
-    /// Takes what is there. `false`: the listener is too slow.
+    /// Appends the next batch of buffered events to `out`. Returns `false` if the subscriber is too slow.
     fn take(&mut self, out: &mut VecDeque<Bytes>) -> bool {
         if std::mem::take(&mut self.is_new) {
-            // The head of the answer leaves with the first bytes: the listener knows at once that it is on, and from where.
+            // Response headers go out with the first bytes, so send the start position right away to confirm the
+            // subscription.
             out.push_back(self.wire.sign("listening", self.at));
         }
         if std::mem::take(&mut self.is_torn) {
@@ -350,7 +350,7 @@ impl Feed {
             out.push_back(self.wire.notice(name, self.at, &format!("{{\"skipped\":{skipped}}}")));
             if is_too_slow {
                 self.dropped();
-                tracing::info!("a listener of the live stream stays too slow and is dropped");
+                tracing::info!("disconnecting a live stream subscriber that is too slow");
                 return false;
             }
         }
@@ -364,7 +364,7 @@ impl Feed {
         true
     }
 
-    /// The body of a Server-Sent Events answer.
+    /// Converts the subscription into the body of an SSE response.
     pub fn into_body(self) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + Sync + 'static {
         futures_util::stream::unfold((self, VecDeque::new(), true), |(mut feed, mut out, mut goes_on)| async move {
             while out.is_empty() && goes_on {

@@ -1,4 +1,5 @@
-//! Code that all parts of Tidegate share: events, clock, tasks, sockets, files, logs, metrics, TLS, WebSocket frames, the web pages.
+//! Code shared by all Tidegate crates: events, clocks, tasks, sockets, files, logging, metrics, TLS, WebSocket framing
+//! and the web console.
 
 pub mod console;
 pub mod event;

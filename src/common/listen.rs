@@ -1,4 +1,5 @@
-//! What every way in shares: binds early, accepts while there are places, and survives running out of descriptors.
+//! TCP listener for the HTTP and MQTT servers. It binds early, accepts connections up to a limit, and backs off when
+//! the process runs out of file descriptors.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener as StdListener};
@@ -14,49 +15,47 @@ use crate::security::places::{Place, Places};
 use crate::sys::limits;
 use crate::sys::pulse::Work;
 
-/// Connections the kernel keeps while all places are taken. It cuts this to its own
+/// Number of connections the kernel queues while the connection limit is reached. Linux caps the value at
 /// `net.core.somaxconn` (4096 by default).
 const BACKLOG: i32 = 4096;
 
-/// Open files that are not ours to use: the outbox's stores (some 20 per lane), the uplink, logs, the runtime.
+/// File descriptors reserved for everything except client connections: outbox segments (about 20 per lane), the uplink,
+/// logs and the runtime.
 const FILES_RESERVED: u64 = 512;
 
-/// First and longest pause after a failure to accept that will not go away by itself at once.
+/// Initial backoff after a persistent `accept` error. The delay doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// At most one log line about accept errors in this time.
+/// Minimum interval between two log lines about `accept` errors.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// Silence after which the kernel asks whether the peer is there, and how often: one that only listens and lost its power is noticed
-/// after about two minutes.
+/// Idle time before the first TCP keepalive probe. With the interval and count below, a peer that only receives and has
+/// lost power is detected after about two minutes.
 const PROBE_AFTER: Duration = Duration::from_secs(60);
 const PROBE_EVERY: Duration = Duration::from_secs(15);
 const PROBES: u32 = 4;
 
-/// Sent data that the peer's kernel does not acknowledge for so long ends the connection (TCP_USER_TIMEOUT); without it
-/// Linux tries for about 15 minutes.
+/// `TCP_USER_TIMEOUT`: the connection is closed if sent data stays unacknowledged for this long. Without it, Linux
+/// retransmits for about 15 minutes.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 
-/// What the kernel keeps for a client that does not read. By itself Linux goes up to 4 MB (tcp_wmem), of memory that all connections
-/// of the machine share, those to Pulsar too. Enough for 20 Mbit/s at 100 ms.
+/// Socket send buffer size, enough for 20 Mbit/s at 100 ms of round-trip time.
+///
+/// By default Linux buffers up to 4 MB (`tcp_wmem`) for a client that does not read. That memory is shared by all
+/// connections on the machine, including those to Pulsar.
 const SEND_BUFFER_BYTES: usize = 256 << 10;
 
-/// Why an interface could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen for {protocol} on {listen}: {reason}; {way_out}")]
 pub struct BindError {
-    /// What was to be listened for.
     pub protocol: &'static str,
-    /// The address as configured.
     pub listen: SocketAddr,
-    /// The system's words.
     pub reason: io::Error,
-    /// What to do.
     pub way_out: String,
 }
 
-/// A bound socket: devices can connect, and are answered once somebody accepts.
+/// A bound TCP socket. Clients can already connect, and wait in the kernel's backlog until [`Self::accept`] runs.
 #[derive(Debug)]
 pub struct Bound {
     socket: StdListener,
@@ -65,8 +64,8 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// Binds `listen`, which is the value of `key`. Needs no runtime, so that a taken port is known before anything
-    /// slow begins.
+    /// Binds `address`, the value of the configuration key `key`. Needs no async runtime, so a port conflict is
+    /// reported before the slow parts of startup.
     pub fn bind(protocol: &'static str, key: &str, address: SocketAddr) -> Result<Self, BindError> {
         let bound = listen(address).and_then(|socket| Ok((socket.local_addr()?, socket)));
         let (local, socket) = bound.map_err(|reason| {
@@ -76,12 +75,12 @@ impl Bound {
         Ok(Self { socket, local, protocol })
     }
 
-    /// The address, with the port the system chose if 0 was asked for.
+    /// Returns the bound address, including the port that the OS chose if port 0 was configured.
     pub fn local_addr(&self) -> SocketAddr {
         self.local
     }
 
-    /// Accepts until `stopping`, and hands each connection over with its place.
+    /// Accepts connections until `stopping` is canceled, and passes each one to `connection` together with its permit.
     pub async fn accept(
         self,
         places: Arc<Places>,
@@ -92,7 +91,7 @@ impl Bound {
         let socket = TcpListener::from_std(self.socket)?;
         let (work, mut trouble) = (Work::new(format!("accepting {}", self.protocol)), Trouble::default());
         let next = || async {
-            // The place comes first: a connection that cannot be served stays in the kernel's queue.
+            // Acquire the permit first, so that a connection that cannot be served stays in the kernel's backlog.
             let free = places.free().await;
             (free, socket.accept().await)
         };
@@ -116,7 +115,7 @@ impl Bound {
                         }
                     }
                 }
-                // Nobody closes the places.
+                // Unreachable in practice: the semaphore is never closed.
                 (Err(_), _) => return Ok(()),
                 (_, Err(e)) => {
                     errors.inc();
@@ -129,9 +128,9 @@ impl Bound {
     }
 }
 
-/// Sets what the kernel should do for this connection. A failure costs time, not correctness.
+/// Sets the socket options of an accepted connection. Errors are ignored because the options only affect timing.
 fn tune(stream: &TcpStream) {
-    // Answers are small and waited for.
+    // Responses are small and clients wait for them, so disable Nagle's algorithm.
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
     let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY).with_retries(PROBES);
@@ -142,7 +141,7 @@ fn tune(stream: &TcpStream) {
 
 fn listen(address: SocketAddr) -> io::Result<StdListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // A restarted gateway must not wait for its predecessor's connections to be forgotten.
+    // Lets a restarted gateway bind while connections of the previous process are still in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
@@ -153,26 +152,28 @@ fn listen(address: SocketAddr) -> io::Result<StdListener> {
 fn way_out(reason: &io::Error, key: &str) -> String {
     match reason.kind() {
         io::ErrorKind::AddrInUse => {
-            format!("another program (perhaps another tidegate) has it: stop that, or set {key}")
+            format!("stop the program that uses this address (possibly another tidegate), or change {key}")
         }
         io::ErrorKind::AddrNotAvailable => {
-            format!("no interface of this machine has this address: correct {key}")
+            format!("set {key} to an address that belongs to this machine")
         }
         io::ErrorKind::PermissionDenied => {
-            format!("ports below 1024 need a privilege: set {key} to a higher port, or grant CAP_NET_BIND_SERVICE")
+            format!("set {key} to port 1024 or higher, or grant CAP_NET_BIND_SERVICE")
         }
-        _ => format!("correct {key}"),
+        _ => format!("check the value of {key}"),
     }
 }
 
-/// How many of `wanted` connections (the value of `key`) the limit of open files allows, after trying to raise it.
-/// `others`: connections that other ways in want.
+/// Tries to raise the open file limit and returns how many of the `wanted` connections fit within it.
+///
+/// `key` is the configuration key that sets `wanted`. `others` is the number of connections that the other listeners
+/// need.
 pub fn connections_max(key: &str, wanted: usize, others: usize) -> usize {
     let all = wanted as u64 + others as u64;
     let files = all + FILES_RESERVED;
     let limit = limits::raise_open_files(files).unwrap_or_else(|reason| {
-        tracing::warn!(%reason, "cannot raise the limit of open files");
-        // What every Linux starts a process with.
+        tracing::warn!(%reason, "cannot raise the open file limit");
+        // The default soft limit of a Linux process.
         1024
     });
     let possible = share(limit, wanted, all);
@@ -182,30 +183,31 @@ pub fn connections_max(key: &str, wanted: usize, others: usize) -> usize {
             wanted,
             possible,
             limit,
-            "fewer connections than configured: raise the hard limit of open files (LimitNOFILE=, ulimit -Hn)"
+            "the open file limit allows fewer connections than configured; raise the hard limit (LimitNOFILE=, \
+             ulimit -Hn)"
         );
     }
     possible
 }
 
-/// What of `limit` open files falls to `wanted` of `all` connections.
+/// Returns one listener's proportional share of `limit` file descriptors, given that it needs `wanted` of `all`
+/// connections.
 fn share(limit: u64, wanted: usize, all: u64) -> usize {
     if limit >= all + FILES_RESERVED {
         return wanted;
     }
-    // Never nothing: half of a tiny limit is better than a gateway that accepts nobody.
+    // Use at least half of a very small limit, so that the gateway still accepts some connections.
     let possible = limit.saturating_sub(FILES_RESERVED).max(limit / 2);
     let possible = u128::from(possible) * wanted as u128 / u128::from(all.max(1));
     usize::try_from(possible).unwrap_or(wanted).max(1)
 }
 
-/// How long to wait after an error of `accept`, and when to speak of it.
+/// Backoff and log rate limiting for `accept` errors.
 #[derive(Default)]
 struct Trouble {
     pause: Option<Duration>,
     logged: Option<Instant>,
     unlogged: u64,
-    /// When it was last said that an address has its share of the places.
     told: Option<Instant>,
 }
 
@@ -216,24 +218,25 @@ impl Trouble {
 
     fn crowded(&mut self, source: IpAddr, protocol: &str) {
         if self.told.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
-            tracing::warn!(%source, "this address has its share of all {protocol} connections, and gets no more");
+            tracing::warn!(%source, "rejecting {protocol} connections from this address because it has used up its fair share of the \
+                 connection limit");
             self.told = Some(Instant::now());
         }
     }
 
     fn pause_after(&mut self, e: &io::Error, protocol: &str) -> Option<Duration> {
         use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
-        // The other side went away before we looked: nothing is wrong here.
+        // The peer disconnected before the connection was accepted, which is harmless.
         if matches!(e.kind(), ConnectionAborted | ConnectionReset | Interrupted) {
             return None;
         }
         self.unlogged += 1;
         if self.logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
-            tracing::warn!(reason = %e, times = self.unlogged, "cannot accept {protocol} connections; trying again");
+            tracing::warn!(reason = %e, times = self.unlogged, "cannot accept {protocol} connections; retrying");
             (self.logged, self.unlogged) = (Some(Instant::now()), 0);
         }
-        // Out of descriptors or memory (EMFILE, ENFILE, ENOBUFS, ENOMEM): the connection stays in the queue and
-        // accept would fail again at once, in a loop that takes a core.
+        // Out of descriptors or memory (EMFILE, ENFILE, ENOBUFS, ENOMEM). The connection stays in the backlog, so
+        // without a delay `accept` would fail in a busy loop.
         let pause = self.pause.map_or(PAUSE_MIN, |p| (p * 2).min(PAUSE_MAX));
         self.pause = Some(pause);
         Some(pause)
@@ -249,12 +252,13 @@ mod tests {
         let bind = |address| Bound::bind("HTTP", "http.listen", address);
         let first = bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let e = bind(first.local_addr()).unwrap_err().to_string();
-        assert!(e.contains(&first.local_addr().to_string()) && e.contains("stop that, or set http.listen"), "{e}");
+        assert!(e.contains(&first.local_addr().to_string()) && e.contains("tidegate), or change http.listen"), "{e}");
         let e = bind(SocketAddr::from(([203, 0, 113, 1], 0))).unwrap_err().to_string();
-        assert!(e.contains("no interface"), "{e}");
+        assert!(e.contains("belongs to this machine"), "{e}");
     }
 
-    /// Whoever loses his link says no goodbye, and comes back: his old connections must not keep his places for long.
+    /// A client that loses its link reconnects without closing its old connections, which must not hold its slots for
+    /// long.
     #[tokio::test]
     async fn a_connection_whose_peer_is_gone_is_given_up_soon() {
         let bound = Bound::bind("HTTP", "http.listen", SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();

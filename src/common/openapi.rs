@@ -1,5 +1,5 @@
-//! OpenAPI documents made from tables, for the interfaces that the program serves: tests write the files and compare, the program has
-//! the files within it.
+//! Builds OpenAPI documents from tables. Tests generate the JSON files and check that they are current; the binary
+//! embeds the files.
 
 #![allow(clippy::unwrap_used)] // for tests
 
@@ -7,11 +7,14 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-/// Names of schemas with their fields: several of one type before its colon. `*`: it may be absent; `?`: it may be null; `[T]`: a list;
-/// `{T}`: an object with values of this type; `a|b`: one of these words.
+/// Schema names, each with its field list in a compact notation.
+///
+/// Fields of the same type share one colon (`a, b: string`). `*` marks an optional field, `?` a nullable type, `[T]` an
+/// array, `{T}` a map with values of type `T`, and `a|b` an enum.
+/// A leading `~` marks a deprecated field.
 pub type Schemas = [(&'static str, &'static str)];
 
-/// All of them, by name.
+/// Converts the compact notation to JSON Schema objects, keyed by schema name.
 pub fn schemas(all: &Schemas) -> Map<String, Value> {
     all.iter().map(|(name, fields)| ((*name).to_owned(), schema(all, fields))).collect()
 }
@@ -23,16 +26,15 @@ fn schema(all: &Schemas, fields: &str) -> Value {
         waiting.push(name);
         let Some(ty) = ty else { continue };
         for name in waiting.drain(..) {
-            match name.strip_suffix('*') {
-                Some(name) => _ = properties.insert(name.to_owned(), of_type(all, ty)),
-                None => {
-                    properties.insert(name.to_owned(), of_type(all, ty));
-                    required.push(name);
-                }
+            let mut property = of_type(all, ty);
+            if name.starts_with('~') {
+                property["deprecated"] = true.into();
             }
+            properties.insert(name.trim_matches(['~', '*']).to_owned(), property);
+            required.extend((!name.ends_with('*')).then(|| name.trim_start_matches('~')));
         }
     }
-    assert!(waiting.is_empty(), "{waiting:?} have no type");
+    assert!(waiting.is_empty(), "the fields {waiting:?} have no type");
     json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false })
 }
 
@@ -53,18 +55,18 @@ fn of_type(all: &Schemas, text: &str) -> Value {
         "string" | "integer" | "number" | "boolean" => json!({ "type": text }),
         words if words.contains('|') => json!({ "enum": words.split('|').collect::<Vec<_>>() }),
         name => {
-            assert!(all.iter().any(|(of, _)| *of == name), "there is no schema {name}");
+            assert!(all.iter().any(|(of, _)| *of == name), "unknown schema {name}");
             reference(name)
         }
     }
 }
 
-/// Where a schema stands.
+/// Returns a `$ref` to the named schema.
 pub fn reference(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
-/// A body: a schema's name, or a media type.
+/// Returns the `content` object of a request or response body. `what` is a schema name or a media type.
 pub fn content(what: &str) -> Value {
     if what.contains('/') {
         return json!({ what: { "schema": {} } });
@@ -72,12 +74,12 @@ pub fn content(what: &str) -> Value {
     json!({ "application/json": { "schema": reference(what) } })
 }
 
-/// What is answered in place of what was asked for; [`document`] describes it once.
+/// Returns a `$ref` to the shared error response that [`document`] defines.
 pub fn refused() -> Value {
     json!({ "$ref": "#/components/responses/Refused" })
 }
 
-/// The whole; `refused` says what a refusal is.
+/// Assembles a complete OpenAPI 3.1 document. `refused` is the description of the shared error response.
 pub fn document(title: &str, paths: &Value, schemas: &Map<String, Value>, security: &Value, refused: &str) -> Value {
     let problem = json!({ "application/problem+json": { "schema": reference("Problem") } });
     let responses = json!({ "Refused": { "description": refused, "content": problem } });
@@ -89,7 +91,7 @@ pub fn document(title: &str, paths: &Value, schemas: &Map<String, Value>, securi
     })
 }
 
-/// An operation or a schema on each line, so that a change is seen as one.
+/// Serializes `value` with one operation or schema per line, which keeps diffs readable.
 fn write(out: &mut String, value: &Value, depth: usize) {
     match value {
         Value::Object(fields) if depth < 3 && !fields.is_empty() => {
@@ -104,7 +106,8 @@ fn write(out: &mut String, value: &Value, depth: usize) {
     }
 }
 
-/// The document in the file at `path`, from the repository's root, is `made`; with `TIDEGATE_REWRITE_OPENAPI=1` it is written there before.
+/// Asserts that the file at `path` (relative to the repository root) contains the document `made`. With
+/// `TIDEGATE_REWRITE_OPENAPI=1`, rewrites the file first.
 pub fn is_kept(path: &str, made: &Value) {
     let path = &Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join(path);
     if std::env::var_os("TIDEGATE_REWRITE_OPENAPI").is_some() {
@@ -113,5 +116,5 @@ pub fn is_kept(path: &str, made: &Value) {
         std::fs::write(path, text + "\n").unwrap();
     }
     let kept: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-    assert!(kept == *made, "rewrite it: TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi");
+    assert!(kept == *made, "the OpenAPI file is out of date; run TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi");
 }

@@ -1,15 +1,17 @@
-//! WebSocket frames of a server (RFC 6455 §5): what came becomes payload where it stands, so that nothing is gathered. [pure]
-//! MQTT comes in them (`ingest::mqtt::websocket`), and the cloud's live stream leaves in them (`cloud::stream`).
+//! Server-side WebSocket framing (RFC 6455 §5). Frames are decoded in place, without buffering their payload. [pure]
 //!
-//! A frame may announce any length: who reads has limits of his own, and frames say nothing about messages.
+//! Used by MQTT over WebSocket (`ingest::mqtt::websocket`) and by the cloud's live stream (`cloud::stream`).
+//!
+//! A frame may declare any length. The caller enforces its own size limits, and frame boundaries are unrelated to its
+//! message boundaries.
 
-/// Most bytes of a control frame's payload (§5.5).
+/// Maximum payload size of a control frame (RFC 6455 §5.5).
 const CONTROL_BYTES_MAX: usize = 125;
 
-/// Two bytes, a length of eight, and the mask.
+/// Maximum size of a client's frame header: 2 fixed bytes, an 8-byte length and a 4-byte mask.
 const HEADER_BYTES_MAX: usize = 14;
 
-/// The same without a mask.
+/// Maximum size of a server's frame header, which has no mask.
 const OUT_HEADER_BYTES_MAX: usize = 10;
 
 mod opcode {
@@ -25,34 +27,33 @@ const FIN: u8 = 0x80;
 const RESERVED: u8 = 0x70;
 const MASKED: u8 = 0x80;
 
-/// §7.4.1
+/// Close status codes (RFC 6455 §7.4.1).
 mod code {
     pub const NORMAL: u16 = 1000;
     pub const PROTOCOL_ERROR: u16 = 1002;
     pub const UNSUPPORTED: u16 = 1003;
 }
 
-/// Why a server closes, where it is not the end of what there is to say (§7.4.1).
+/// Status code for a close that the server initiates before the normal end of the stream (RFC 6455 §7.4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Farewell {
-    /// The process ends.
+    /// The server is shutting down.
     GoingAway = 1001,
-    /// The peer does not do what it must.
+    /// The client violated a server policy.
     Policy = 1008,
 }
 
-/// What the peer may not send.
+/// A WebSocket protocol violation by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// MQTT is binary (MQTT-6.0.0-1).
-    #[error("a text frame: MQTT is binary (MQTT 5.0 section 6)")]
+    /// MQTT packets must be sent in binary frames (MQTT-6.0.0-1).
+    #[error("received a text frame, but MQTT requires binary frames (MQTT 5.0 section 6)")]
     Text,
-    /// RFC 6455.
-    #[error("{0} (RFC 6455 section 5)")]
+    #[error("invalid WebSocket frame: {0} (RFC 6455 section 5)")]
     Frame(&'static str),
 }
 
-/// Bytes that go out before anything else: the header of a frame, or a control frame.
+/// Inline buffer for an outgoing frame header or control frame, which is written before any further payload.
 #[derive(Clone, Copy, Debug)]
 pub struct Small {
     bytes: [u8; OUT_HEADER_BYTES_MAX + CONTROL_BYTES_MAX],
@@ -61,7 +62,6 @@ pub struct Small {
 }
 
 impl Small {
-    /// Nothing.
     pub const EMPTY: Self = Self { bytes: [0; OUT_HEADER_BYTES_MAX + CONTROL_BYTES_MAX], from: 0, to: 0 };
 
     fn push(&mut self, bytes: &[u8]) {
@@ -73,12 +73,12 @@ impl Small {
         }
     }
 
-    /// The header of a binary frame with so much payload.
+    /// Returns the header of a binary frame with `payload` bytes.
     pub fn header(payload: usize) -> Self {
         Self::header_of(opcode::BINARY, payload)
     }
 
-    /// The header of a whole text message of so many bytes.
+    /// Returns the header of an unfragmented text message with `payload` bytes.
     pub fn text_header(payload: usize) -> Self {
         Self::header_of(opcode::TEXT, payload)
     }
@@ -112,19 +112,19 @@ impl Small {
         Self::control(opcode::CLOSE, &code.to_be_bytes())
     }
 
-    /// We close.
+    /// Returns a close frame with status 1000 (normal closure).
     pub fn goodbye() -> Self {
         Self::closing(code::NORMAL)
     }
 
-    /// We close, and say why.
+    /// Returns a close frame with a status code and a reason text.
     pub fn farewell(why: Farewell, text: &str) -> Self {
         let mut payload = (why as u16).to_be_bytes().to_vec();
         payload.extend_from_slice(text.as_bytes());
         Self::control(opcode::CLOSE, &payload)
     }
 
-    /// What the peer is told.
+    /// Returns the close frame that reports a protocol violation to the client.
     pub fn refusal(fault: Fault) -> Self {
         Self::closing(match fault {
             Fault::Text => code::UNSUPPORTED,
@@ -132,33 +132,33 @@ impl Small {
         })
     }
 
-    /// What is left of it.
+    /// Returns the bytes that have not been written yet.
     pub fn left(&self) -> &[u8] {
         &self.bytes[usize::from(self.from)..usize::from(self.to)]
     }
 
-    /// `n` bytes are written.
+    /// Marks `n` bytes as written.
     pub fn advance(&mut self, n: usize) {
         let n = n.min(self.left().len());
         self.from += n as u8; // fewer than 136
     }
 }
 
-/// What was in some bytes.
+/// The result of decoding one buffer with [`FrameDecoder::feed`].
 #[derive(Debug, Default)]
 pub struct Fed {
-    /// Bytes of payload, which stand at the front now.
+    /// Number of payload bytes, now unmasked and moved to the front of the buffer.
     pub payload: usize,
-    /// What is to be answered: to the last ping (§5.5.3), or to the close.
+    /// Control frame to send back: a pong for the last ping (RFC 6455 §5.5.3), or the reply to a close frame.
     pub answer: Option<Small>,
-    /// The peer has closed: nothing more comes.
+    /// Whether the client sent a close frame. Any later input is ignored.
     pub closed: bool,
 }
 
-/// Where in a frame we are.
+/// The decoder's position within the current frame.
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// So many bytes of its header are here.
+    /// Reading the header; the value is the number of bytes received so far.
     Header(u8),
     Data {
         left: u64,
@@ -173,18 +173,18 @@ enum State {
     Closed,
 }
 
-/// Takes frames apart.
+/// Incremental decoder for the WebSocket frames that a client sends.
 #[derive(Debug)]
 pub struct Reader {
     state: State,
-    /// The header, or the payload of a control frame.
+    /// Buffer for the frame header, or for the payload of a control frame.
     gathered: [u8; CONTROL_BYTES_MAX],
-    /// A message of several frames has begun.
+    /// Whether a fragmented message is in progress, so that the next data frame must be a continuation.
     goes_on: bool,
     takes_text: bool,
 }
 
-/// Takes binary messages only, as MQTT wants it.
+/// Creates a decoder that accepts only binary messages, as MQTT requires.
 impl Default for Reader {
     fn default() -> Self {
         Self { state: State::Header(0), gathered: [0; CONTROL_BYTES_MAX], goes_on: false, takes_text: false }
@@ -192,12 +192,12 @@ impl Default for Reader {
 }
 
 impl Reader {
-    /// Takes text as well.
+    /// Creates a decoder that accepts both text and binary messages.
     pub fn of_any() -> Self {
         Self { takes_text: true, ..Self::default() }
     }
 
-    /// Takes the next bytes that came, and leaves the payload that is in them at their front.
+    /// Decodes the next received bytes in place, moving their unmasked payload to the front of `bytes`.
     pub fn feed(&mut self, bytes: &mut [u8]) -> Result<Fed, Fault> {
         let (mut fed, mut at) = (Fed::default(), 0);
         while at < bytes.len() {
@@ -234,7 +234,7 @@ impl Reader {
         Ok(fed)
     }
 
-    /// Looks at the header as soon as all of it is here.
+    /// Validates the buffered header and, once it is complete, advances to the payload.
     fn header(&mut self, have: usize, fed: &mut Fed) -> Result<(), Fault> {
         if have < 2 {
             return Ok(());
@@ -256,7 +256,7 @@ impl Reader {
         let len = self.gathered[2..2 + extended].iter().fold(0, |len: u64, byte| len << 8 | u64::from(*byte));
         let len = if extended == 0 { u64::from(short) } else { len };
         if extended == 2 && len < 126 || extended == 8 && (len <= u64::from(u16::MAX) || len > i64::MAX as u64) {
-            return Err(Fault::Frame("a length that is not in its shortest form"));
+            return Err(Fault::Frame("the payload length is not minimally encoded"));
         }
         let mut mask = [0; 4];
         mask.copy_from_slice(&self.gathered[2 + extended..2 + extended + 4]);
@@ -273,38 +273,38 @@ impl Reader {
         Ok(())
     }
 
-    /// The first two bytes (§5.2, §5.4, §5.5).
+    /// Validates the first two bytes of a frame header (RFC 6455 §5.2, §5.4, §5.5).
     fn check(&self, first: u8, second: u8) -> Result<(), Fault> {
         let fault = |what| Err(Fault::Frame(what));
         if first & RESERVED != 0 {
-            return fault("a reserved bit, and no extension");
+            return fault("a reserved bit is set, but no extension was negotiated");
         }
         if second & MASKED == 0 {
-            return fault("a frame without mask");
+            return fault("the client frame is not masked");
         }
         match first & 0x0F {
-            opcode::CONTINUATION if !self.goes_on => fault("a continuation of nothing"),
-            opcode::TEXT | opcode::BINARY if self.goes_on => fault("a new message within another one"),
+            opcode::CONTINUATION if !self.goes_on => fault("continuation frame without a preceding fragment"),
+            opcode::TEXT | opcode::BINARY if self.goes_on => fault("a new message starts before the fragmented one has ended"),
             opcode::TEXT if !self.takes_text => Err(Fault::Text),
             opcode::CONTINUATION | opcode::TEXT | opcode::BINARY => Ok(()),
             opcode::CLOSE | opcode::PING | opcode::PONG => {
                 match first & FIN == 0 || usize::from(second & !MASKED) > CONTROL_BYTES_MAX {
-                    true => fault("a control frame in pieces or of more than 125 bytes"),
+                    true => fault("the control frame is fragmented or longer than 125 bytes"),
                     false => Ok(()),
                 }
             }
-            _ => fault("a reserved opcode"),
+            _ => fault("the opcode is reserved"),
         }
     }
 
-    /// A control frame is complete.
+    /// Handles a complete control frame and prepares the reply to a ping or close.
     fn control(&mut self, opcode: u8, len: usize, fed: &mut Fed) {
         let payload = &self.gathered[..len];
         self.state = State::Header(0);
         match opcode {
             opcode::PING => fed.answer = Some(Small::control(opcode::PONG, payload)),
             opcode::CLOSE => {
-                // §5.5.1: typically echoing the status code. Less than a code is none.
+                // Echo the status code, as §5.5.1 suggests. A payload shorter than two bytes has no code.
                 fed.answer = Some(Small::control(opcode::CLOSE, if len >= 2 { &payload[..2] } else { &[] }));
                 self.state = State::Closed;
             }
@@ -313,7 +313,7 @@ impl Reader {
     }
 }
 
-/// §5.3
+/// Removes the client's XOR mask in place (RFC 6455 §5.3).
 fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
     let [a, b, c, d] = mask;
     let long = u64::from_ne_bytes([a, b, c, d, a, b, c, d]);
@@ -332,7 +332,7 @@ mod tests {
 
     use super::*;
 
-    /// A frame as a client sends it.
+    /// Encodes a masked client frame.
     fn frame(first: u8, payload: &[u8], mask: [u8; 4]) -> Vec<u8> {
         let mut out = vec![first];
         match payload.len() {
@@ -353,7 +353,7 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Piece {
-        /// One message in so many frames.
+        /// One message, split into these fragments.
         Message(Vec<Vec<u8>>),
         Ping(Vec<u8>),
         Pong(Vec<u8>),
@@ -407,7 +407,7 @@ mod tests {
                 rest = later;
             }
             prop_assert!(got == wanted);
-            // Of several pings at once only the last is answered.
+            // When several pings arrive together, only the last gets a pong.
             let mut asked = pings.iter();
             prop_assert!(answers.iter().all(|answer| asked.any(|ping| ping == answer)));
             prop_assert_eq!(answers.last(), pings.last());

@@ -1,41 +1,37 @@
-//! What a new configuration changes of the one in effect, and what of it can take effect at once. [pure]
+//! Compares a new configuration with the running one and determines which changes apply without a restart. [pure]
 
 use super::edge::{EdgeConfig, Http, Identity, Log, Mqtt, Outbox};
 use super::table::{self, Section};
 
-/// What differs, by what has to be done.
+/// The differences between two configurations, grouped by the component that must be reconfigured.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Lanes, or what they take.
+    /// A `[[lane]]` was added, removed or changed.
     pub lanes: bool,
-    /// How messages are mapped to events; also with every change of the lanes.
+    /// The mapping of MQTT messages to events changed. Also set whenever the lanes change.
     pub mappings: bool,
-    /// Bridges.
     pub bridges: bool,
-    /// Models that score events.
     pub inferences: bool,
-    /// Where events go, and how.
     pub uplink: bool,
-    /// Limits of the ways in that no client was told.
+    /// An HTTP or MQTT limit changed that is not announced to clients and can therefore change at run time.
     pub limits: bool,
-    /// Who may come in; whoever is in has to come again.
+    /// `[identity]` changed, so connected clients must authenticate again.
     pub identity: bool,
-    /// Disk space of the outbox.
+    /// The outbox's disk budget (`outbox.max_bytes`) changed.
     pub budget: bool,
-    /// Whom configuration is taken from, and how it is tried.
+    /// The trusted signing keys or the trial settings in `[downlink]` changed.
     pub downlink: bool,
-    /// How much is logged.
     pub log_level: bool,
-    /// What takes effect at the next start only: `section.key = value`. Secrets are hidden.
+    /// Changes that only take effect after a restart, as `section.key = value` with secrets hidden.
     pub at_restart: Vec<String>,
 }
 
 impl Changes {
-    /// From `now` to `new`.
+    /// Computes the changes from the running configuration `now` to `new`.
     pub fn between(now: &EdgeConfig, new: &EdgeConfig) -> Self {
         let lanes = now.lanes != new.lanes;
         let mut at_restart = Vec::new();
-        // What takes effect at once counts as if it were so already.
+        // Apply the live changes first, so that only the differences that need a restart remain.
         let hot = now.clone().with_changes_of(new.clone());
         later(&hot.node, &new.node, &mut at_restart);
         later(&hot.http, &new.http, &mut at_restart);
@@ -65,8 +61,8 @@ impl Changes {
         }
     }
 
-    /// All that can take effect at once is to be put into effect, whatever differs; but for `identity`, which costs
-    /// connections.
+    /// Marks every live setting as changed, to force it to be applied again. `identity` is left as it is, because
+    /// applying it disconnects clients.
     pub fn all_at_once(&mut self) {
         let at_restart = std::mem::take(&mut self.at_restart);
         *self = Self { at_restart, identity: self.identity, ..Self::everything() };
@@ -88,7 +84,7 @@ impl Changes {
         }
     }
 
-    /// Names of what takes effect at once.
+    /// Returns the names of the changed settings that apply without a restart.
     pub fn at_once(&self) -> Vec<&'static str> {
         let all = [
             (self.lanes, "lane"),
@@ -107,7 +103,7 @@ impl Changes {
 }
 
 impl EdgeConfig {
-    /// This configuration with what can take effect at once of `new`.
+    /// Returns this configuration updated with the settings from `new` that can change without a restart.
     #[must_use]
     pub fn with_changes_of(self, new: Self) -> Self {
         let mqtt = Mqtt {
@@ -177,7 +173,7 @@ mod tests {
         assert_eq!(changes.at_restart, ["http.max_connections = 5", "mqtt.receive_max = 7"]);
 
         let mut new = now.clone();
-        new.identity.max_events = 5;
+        new.identity.max_events_per_second = 5;
         new.identity.audit_bytes += 1;
         new.outbox.max_bytes += 1;
         let changes = Changes::between(&now, &new);

@@ -1,4 +1,4 @@
-//! `cloud.toml`: its table of keys, and how it is loaded.
+//! Defines the keys of `cloud.toml` and loads the file.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -25,111 +25,107 @@ const TIB: u64 = 1 << 40;
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// The sections of `cloud.toml`.
 pub(super) const SECTIONS: [&str; 10] =
     ["pulsar", "cluster", "http", "tls", "lane", "sink", "control", "models", "trace", "log"];
 
-/// The whole of `cloud.toml`.
+/// The complete configuration of a cloud process (`cloud.toml`).
 #[derive(Clone, Debug)]
 pub struct CloudConfig {
-    /// `[pulsar]`
     pub pulsar: Pulsar,
-    /// `[[cluster]]`: addresses of every cluster that topics are replicated between; empty: one cluster.
+    /// The addresses of all clusters that replicate the topics. Empty if there is only one cluster.
     pub clusters: Vec<Cluster>,
-    /// `[http]`
     pub http: Http,
-    /// `[tls]`: with a certificate `http.listen` speaks TLS alone.
+    /// If a certificate is set, `http.listen` serves only HTTPS.
     pub tls: Tls,
-    /// `[[lane]]`
     pub lanes: Vec<Lane>,
-    /// `[[sink]]`
     pub sinks: Vec<Sink>,
-    /// `[control]`
     pub control: Control,
-    /// `[models]`
     pub models: Models,
-    /// `[trace]`
     pub trace: Trace,
-    /// `[log]`
     pub log: Log,
 }
 
 section! {
-    /// `[pulsar]`: the cluster this process works with.
+    /// `[pulsar]`: the Pulsar cluster that this process consumes events from and manages gateways through.
     "pulsar" => Pulsar {
-        /// `pulsar://` or `pulsar+ssl://` service URL.
+        /// Service URL of the Pulsar cluster, `pulsar://` or `pulsar+ssl://`.
         service: String = "pulsar://127.0.0.1:6650".into(), key(ServiceUrl);
-        /// `http://` or `https://` admin URL; used by `tidegate provision`, and where a broker cannot say what is acknowledged.
+        /// URL of Pulsar's admin API, `http://` or `https://`. Used by `tidegate provision`, and to read subscription
+        /// positions that a broker does not report over the binary protocol.
         admin: String = "http://127.0.0.1:8080".into(), key(AdminUrl);
-        /// Tenant.
+        /// Pulsar tenant that holds all of Tidegate's namespaces and topics. Must match `uplink.tenant` on the
+        /// gateways.
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
-        /// Names of the clusters the tenant may use and its topics live in.
+        /// Names of the Pulsar clusters that the tenant may use. Its topics exist in all of them.
         clusters: Vec<String> = vec!["standalone".into()], key(List(PULSAR_NAME, 16));
-        /// Subscription shared by all cloud processes.
+        /// Name of the Pulsar subscription that all cloud processes share. A sink not named "files" appends `-` and its
+        /// name.
         subscription: String = "tidegate-cloud".into(), key(PULSAR_NAME);
-        /// Token, if the broker wants one. Prefer `token_file`.
+        /// Authentication token for Pulsar. Prefer `token_file`, which keeps the secret out of this file.
         token: Option<Secret> = None, key(Optional(SecretText)).example("\"…\"");
-        /// File with the token; read at every connect.
+        /// File that contains the authentication token for Pulsar. It is reread for every connection, so the token can
+        /// be rotated without a restart.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/token\"");
-        /// PEM file with the authorities to trust, instead of the public ones.
+        /// PEM file with the CA certificates used to verify Pulsar's TLS certificate. If not set, the public CAs are
+        /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
-        /// How long topics keep what was consumed, for replay.
+        /// How long Pulsar retains events after they have been consumed, which limits how far back a replay can go.
         retention: Duration = 7 * DAY, key(Time(Duration::from_secs(60), 3650 * DAY));
-        /// How many bytes per topic they keep at most.
+        /// Maximum size of the consumed events that Pulsar retains per topic.
         retention_bytes: u64 = 10 * GIB, key(Size(MIB, 1024 * TIB));
     }
 }
 
 section! {
-    /// `[[cluster]]`: where one of the clusters is; one for each, when topics are replicated between several.
+    /// `[[cluster]]`: the addresses of one Pulsar cluster. For geo-replication, add one table for each name in
+    /// `pulsar.clusters`.
     "cluster" => Cluster {
-        /// Its name in Pulsar.
+        /// Name of the cluster as configured in Pulsar.
         name: String = String::new(), key(PULSAR_NAME).required().example("\"east\"");
-        /// Its service URL, as the other clusters reach it.
+        /// Service URL under which the other clusters reach this cluster.
         service: String = String::new(), key(ServiceUrl).required().example("\"pulsar://east.example:6650\"");
-        /// Its admin URL.
+        /// URL of this cluster's admin API.
         admin: String = String::new(), key(AdminUrl).required().example("\"http://east.example:8080\"");
     }
 }
 
 section! {
-    /// `[http]`: the interface for operators. With a certificate in `[tls]` it speaks HTTPS, and HTTP no more.
+    /// `[http]`: the operator API and web console. If `[tls]` has a certificate, only HTTPS is served.
     "http" => Http {
-        /// Address and port.
+        /// Address and port on which the operator API listens.
         listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 8900)), key(Address);
-        /// Most listeners of the live stream at once; fewer where the system lets this process open fewer files.
+        /// Maximum number of concurrent subscribers to the live event stream. A low open file limit reduces it.
         max_listeners: usize = 100_000, key(Count(1, 1_000_000));
-        /// Whether everybody who reaches the address may look. With `false` that takes a viewer's token too, as orders take an
-        /// operator's (`control.operators_file`).
+        /// Whether read-only requests are allowed without credentials. If `false`, they need a viewer's token from
+        /// `control.operators_file`, just as changes need an operator's.
         anonymous_view: bool = true, key(Flag);
-        /// Requests that one address may make in a second; 0: as many as it likes.
+        /// Maximum number of API requests per second from one client address. 0 means no limit.
         max_requests: u32 = 1000, key(Count(0, 1_000_000));
     }
 }
 
 section! {
-    /// `[[lane]]`: as on the gateways.
+    /// `[[lane]]`: a lane whose events this process consumes. List the same lanes as on the gateways.
     "lane" => Lane {
-        /// Its name.
+        /// Name of the lane, as configured on the gateways.
         name: String = "telemetry".into(), key(LANE_NAME).required();
-        /// Partitions of its topic; can grow, never shrink.
+        /// Number of partitions of the lane's Pulsar topic. It can be increased later, but never decreased.
         partitions: u32 = 4, key(Count(1, 1024));
     }
 }
 
-/// `[[sink]]`: where events are stored.
+/// A `[[sink]]` table: a destination where events are stored permanently.
 #[derive(Clone, Debug)]
 pub enum Sink {
     /// `kind = "files"`: compressed NDJSON files.
     Files(FilesSink),
-    /// `kind = "postgres"`: a table of PostgreSQL.
+    /// `kind = "postgres"`: a PostgreSQL table.
     Postgres(PostgresSink),
-    /// `kind = "clickhouse"`: a table of ClickHouse.
+    /// `kind = "clickhouse"`: a ClickHouse table.
     ClickHouse(ClickHouseSink),
 }
 
 impl Sink {
-    /// Its name.
     pub fn name(&self) -> &str {
         match self {
             Self::Files(sink) => &sink.name,
@@ -140,147 +136,166 @@ impl Sink {
 }
 
 section! {
-    /// `[[sink]]`: where events are stored. There may be several: each stores everything, and none waits for another.
+    /// `[[sink]]`: a destination where events are stored permanently. You can configure several sinks. Each one
+    /// receives every event, and a slow sink does not delay the others.
     "sink" => FilesSink {
-        /// Its name: of several, each needs its own. Whoever changes it begins anew with what Pulsar still keeps.
+        /// Unique name of the sink. A renamed sink gets a new subscription and starts over with the events that Pulsar
+        /// still retains.
         name: String = FILES.into(), key(LANE_NAME);
-        /// Directory; one directory per lane is made in it.
+        /// Directory for the event files. Each lane gets its own subdirectory.
         dir: PathBuf = "./tidegate-events".into(), key(FilePath);
-        /// A file is closed at this size (compressed), in bytes.
+        /// Compressed size at which a file is closed and a new one is started.
         rotate_bytes: u64 = 128 * MIB, key(Size(64 << 10, TIB));
-        /// A file is closed at this age.
+        /// Age at which a file is closed and a new one is started, even if it is smaller than `rotate_bytes`.
         rotate_after: Duration = Duration::from_secs(3600), key(Time(SECOND, 30 * DAY));
-        /// Events are on disk and acknowledged to Pulsar at most this long after they came.
+        /// Maximum time from receiving an event until it is synced to disk and acknowledged to Pulsar.
         commit_after: Duration = Duration::from_millis(500), key(Time(Duration::from_millis(1), 60 * SECOND));
-        /// Zstandard level, 1 to 19.
+        /// Zstandard compression level. Higher levels produce smaller files and use more CPU.
         level: i32 = 3, key(Count(1, 19));
-        /// A bucket of S3, or of a server that speaks as it does: completed files go there, and are removed here. The server, the
-        /// bucket, and what names begin with in it (docs/sinks.md).
+        /// URL of an S3 or S3-compatible bucket, made of the server, the bucket name and an optional key prefix.
+        /// Completed files are uploaded there and then deleted locally. See docs/sinks.md.
         bucket: Option<String> = None,
             key(Optional(BucketUrl)).example("\"https://s3.eu-central-1.amazonaws.com/plant-events/tidegate\"");
-        /// The bucket's region. Most other servers take any.
+        /// AWS region of the bucket. Most S3-compatible servers accept any value.
         region: String = "us-east-1".into(), key(REGION);
-        /// Id of the bucket's access key. Without it AWS_ACCESS_KEY_ID of the environment counts.
+        /// Access key ID for the bucket. If not set, the environment variable AWS_ACCESS_KEY_ID is used.
         access_key: Option<String> = None, key(Optional(ACCESS_KEY)).example("\"AKIAIOSFODNN7EXAMPLE\"");
-        /// File with its secret access key. Without it AWS_SECRET_ACCESS_KEY of the environment counts.
+        /// File that contains the secret access key. If not set, the environment variable AWS_SECRET_ACCESS_KEY is
+        /// used.
         secret_key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/s3\"");
-        /// PEM file with the authorities to trust for the bucket, instead of the public ones.
+        /// PEM file with the CA certificates used to verify the S3 server. If not set, the public CAs are trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
     }
 }
 
 section! {
-    /// `[[sink]]`: the same in a table of PostgreSQL, which is made at the first start (docs/sinks.md).
+    /// `[[sink]]`: stores events in a PostgreSQL table, which is created on the first start. See docs/sinks.md.
     "sink" => PostgresSink {
-        /// Its name, as above.
+        /// Unique name of the sink. A renamed sink starts over with the events that Pulsar still retains.
         name: String = "postgres".into(), key(LANE_NAME);
-        /// Address of the database. Unless it is on this machine, TLS is used and the certificate checked; `?sslmode=disable`
-        /// switches TLS off, `?sslmode=require` on, with the same check.
+        /// Connection URL of the database, without a password. For a remote host, TLS with certificate verification is
+        /// the default. Append `?sslmode=disable` to turn TLS off, or `?sslmode=require` to turn it on, also with
+        /// verification.
         url: String = String::new(), key(PostgresUrl).required().example("\"postgres://tidegate@127.0.0.1/tidegate\"");
-        /// File with the password; read at every connect. Without it the environment's PGPASSWORD counts.
+        /// File that contains the database password, reread for every connection. If not set, the environment variable
+        /// PGPASSWORD is used.
         password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/postgres\"");
-        /// PEM file with the authorities to trust, instead of the public ones.
+        /// PEM file with the CA certificates used to verify the database server. If not set, the public CAs are
+        /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
-        /// The table. What it refuses is in a second one, `…_rejected`, and what has arrived of each gateway in `…_streams`.
+        /// Name of the events table. Events that the database rejects go to `<table>_rejected`, and `<table>_streams`
+        /// records what has arrived from each gateway.
         table: String = "events".into(), key(TABLE_NAME);
-        /// Rows that are written at once when there are so many; more of them while the database still writes the last ones.
+        /// Number of buffered rows that triggers a write. Batches grow larger while the previous write is still
+        /// running.
         batch: u32 = 5000, key(Count(1, 50_000));
-        /// Rows are written, and acknowledged to Pulsar, at most this long after they came; later while the database still
-        /// writes the last ones.
+        /// Maximum time from receiving an event until it is written and acknowledged to Pulsar. It can take longer
+        /// while the previous write is still running.
         commit_after: Duration = Duration::from_millis(500), key(Time(Duration::from_millis(1), 60 * SECOND));
     }
 }
 
 section! {
-    /// `[[sink]]`: the same in a table of ClickHouse, over its HTTP interface.
+    /// `[[sink]]`: stores events in a ClickHouse table, using ClickHouse's HTTP interface.
     "sink" => ClickHouseSink {
-        /// Its name, as above.
+        /// Unique name of the sink. A renamed sink starts over with the events that Pulsar still retains.
         name: String = "clickhouse".into(), key(LANE_NAME);
-        /// Address of the server: `http://` or `https://`.
+        /// URL of the ClickHouse server's HTTP interface, `http://` or `https://`.
         url: String = String::new(), key(CLICKHOUSE_URL).required().example("\"http://127.0.0.1:8123\"");
-        /// The database, which must be there.
+        /// Name of the ClickHouse database, which must already exist.
         database: String = "default".into(), key(TABLE_NAME);
-        /// The user.
+        /// User name for logging in to ClickHouse.
         user: String = "default".into(), key(TABLE_NAME);
-        /// File with the password; read at every connect.
+        /// File that contains the ClickHouse password, reread for every connection.
         password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/clickhouse\"");
-        /// PEM file with the authorities to trust, instead of the public ones.
+        /// PEM file with the CA certificates used to verify the ClickHouse server. If not set, the public CAs are
+        /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
-        /// The table. What it refuses is in a second one, `…_rejected`, and what has arrived of each gateway in `…_streams`.
+        /// Name of the events table. Events that ClickHouse rejects go to `<table>_rejected`, and `<table>_streams`
+        /// records what has arrived from each gateway.
         table: String = "events".into(), key(TABLE_NAME);
-        /// Rows that are written at once when there are so many. ClickHouse wants few large inserts.
+        /// Number of buffered rows that triggers an insert. ClickHouse performs best with few, large inserts.
         batch: u32 = 100_000, key(Count(1, 1_000_000));
-        /// Rows are written, and acknowledged to Pulsar, at most this long after they came.
+        /// Maximum time from receiving an event until it is inserted and acknowledged to Pulsar.
         commit_after: Duration = Duration::from_secs(2), key(Time(Duration::from_millis(1), 60 * SECOND));
     }
 }
 
-/// The name of a sink whose subscription is `pulsar.subscription` itself, as it was when there was one sink.
+/// Default name of the file sink. This sink uses `pulsar.subscription` without a suffix, for compatibility with
+/// versions that had only one sink.
 const FILES: &str = "files";
 
 section! {
-    /// `[control]`: configuration that is pushed to gateways. Without `controller_key` this process shows what others do,
-    /// takes orders for them, and sends nothing itself.
+    /// `[control]`: pushing configuration to gateways. A process without `controller_key` shows the state of the fleet
+    /// and accepts operator requests, but leaves sending assignments to the processes that have the key.
     "control" => Control {
-        /// File with the secret key that signs which gateway runs which document. `tidegate keys signing FILE --role
-        /// controller` makes one; gateways have its public key in `downlink.controller_keys`.
+        /// File with the private key that signs assignments, which tell each gateway what to run. Create it with
+        /// `tidegate keys signing FILE --role controller`, and add the public key to `downlink.controller_keys` on the
+        /// gateways.
         controller_key: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/controller.key\"");
-        /// Public keys that sign documents: what is signed with another one is not stored. As on the gateways.
-        artefact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that sign keyrings. As on the gateways.
-        roots: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Ids of keys that are no longer trusted.
+        /// Public keys that may sign configuration documents. Documents signed with any other key are rejected. Use the
+        /// same keys as in `downlink.artifact_keys` on the gateways.
+        artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
+        /// Public keys that may sign keyrings. Use the same keys as in `downlink.root_keys` on the gateways.
+        root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
+        /// IDs of signing keys that are no longer trusted.
         revoked: Vec<String> = Vec::new(), key(List(RevokedId, 256)).example("[\"0123456789abcdef\"]");
-        /// Policy in Rego that can veto a document, whoever signed it; config/policy.rego is an example.
+        /// File with a Rego policy that can reject a configuration document even if its signature is valid. See
+        /// config/policy.rego for an example.
         policy: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/policy.rego\"");
-        /// File with those who may give orders: a line `name = "SHA-256 of the token"` for each, or with a role
-        /// `name = { role = "operator", token = "…" }` (docs/operators.md). Read at every order.
-        /// Without it changes take the token in `local.token` in `models.dir`, which root and the service's user can read. `tidegate`
-        /// on this machine finds it by itself. The name that a change gives is then marked as unverified.
+        /// File that lists the operators who may make changes. It is reread for every request. Each line is either
+        /// `name = "SHA-256 of the token"` or `name = { role = "operator", token = "…" }`; see docs/operators.md.
+        /// If not set, changes require the token in the file `local.token` in `models.dir`, which root and the service
+        /// user can read. The `tidegate` CLI on this machine uses it automatically, and the operator's name is recorded
+        /// as unverified.
         operators_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/operators.toml\"");
-        /// A gateway counts as present for this long after it was heard, or twice as long as it said itself.
+        /// How long a gateway counts as online after its last report. If twice the report interval that the gateway
+        /// announced is longer, that applies.
         present_for: Duration = Duration::from_secs(180), key(Time(Duration::from_secs(1), DAY));
-        /// A roll-out no longer waits for a gateway that was away when its turn came and was not heard for so long; it joins
-        /// again when it is heard. One that has fallen silent since then is waited for: what it was given may be why.
+        /// How long a rollout waits for a gateway that was already offline when its wave started, measured from its
+        /// last report. The gateway rejoins the rollout when it is back. A gateway that goes offline after receiving
+        /// the change is always waited for, because the change may be the cause.
         absent_after: Duration = Duration::from_secs(900), key(Time(Duration::from_secs(1), 30 * DAY));
     }
 }
 
 section! {
-    /// `[models]`: models that are published to gateways.
+    /// `[models]`: publishing machine learning models to gateways.
     "models" => Models {
-        /// Directory for a model while it is taken in and verified. Such files have no names, and are gone with the process. Room for
-        /// `uploads_max` models of `max_bytes`, and for four of updates, is enough. Without `control.operators_file` the file
-        /// `local.token` is there as well.
+        /// Directory that holds models while they are uploaded and verified. These temporary files are unnamed and
+        /// disappear when the process exits. Allow space for `uploads_max` plus four models of `max_bytes` each. If
+        /// `control.operators_file` is not set, the file `local.token` is stored here too.
         dir: PathBuf = "./tidegate-models".into(), key(FilePath);
-        /// Largest model that is taken.
+        /// Maximum size of a model file. Larger models are rejected.
         max_bytes: u64 = GIB, key(Size(1, GIB));
-        /// Places from which an update may have its model fetched, each with a slash at its end: what it names must begin with
-        /// one of them. Without any, updates bring their model with them.
+        /// URL prefixes from which a model update may be downloaded, each ending with a slash. If the list is empty,
+        /// every update must contain the model itself.
         sources: Vec<String> = Vec::new(),
             key(List(SourceUrl, 64)).example("[\"https://models.example/anomaly/\", \"file:///srv/models/\"]");
-        /// PEM file with the authorities to trust at these places, instead of the public ones.
+        /// PEM file with the CA certificates used to verify the servers in `sources`. If not set, the public CAs are
+        /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
-        /// Models that are taken in over HTTP at a time; another one is asked to come later.
+        /// Maximum number of concurrent model uploads over HTTP. Further uploads are told to retry later.
         uploads_max: u32 = 4, key(Count(1, 64));
     }
 }
 
 section! {
-    /// `[trace]`: events keep the trace that their sender names (W3C Trace Context) with or without this. In builds with the
-    /// feature "otlp" this process adds when it has stored them: docs/observability.md.
+    /// `[trace]`: export of OpenTelemetry spans, available in builds with the "otlp" feature. This process adds a span
+    /// when it stores a traced event. Events keep their W3C Trace Context even without this section. See
+    /// docs/observability.md.
     "trace" => Trace {
-        /// Address of an OpenTelemetry collector that takes OTLP over HTTP. Not set: nothing is sent.
+        /// URL of an OpenTelemetry collector that accepts OTLP over HTTP. If not set, no spans are exported.
         otlp: Option<String> = None, key(Optional(COLLECTOR_URL)).example("\"http://127.0.0.1:4318\"");
-        /// File with the token that the collector asks for, or with a whole header `authorization` such as `Basic …`; read at
-        /// every request.
+        /// File that contains a bearer token for the collector, or a complete `Authorization` value such as `Basic …`.
+        /// It is reread for every request.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/collector-token\"");
-        /// PEM file with the authorities to trust, instead of the public ones.
+        /// PEM file with the CA certificates used to verify the collector. If not set, the public CAs are trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
     }
 }
 
-/// What `kind` of a `[[sink]]` can be.
+/// The valid values of `kind` in a `[[sink]]` table.
 const SINK_KINDS: Choice<Stored> =
     Choice(&[(FILES, Stored::Files), ("postgres", Stored::Postgres), ("clickhouse", Stored::ClickHouse)]);
 
@@ -309,7 +324,7 @@ impl Default for CloudConfig {
 }
 
 impl CloudConfig {
-    /// Reads `path` (without one: the defaults) and what `env` overrides.
+    /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
     pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         Self::read(&Document::load(path)?, env)
     }
@@ -336,7 +351,8 @@ impl CloudConfig {
         reader.finish(config, &other)
     }
 
-    /// The subscription of `sink`: each has its own, and so its own position and backlog at the broker.
+    /// Returns the name of the Pulsar subscription for `sink`. Each sink has its own, with an independent position and
+    /// backlog.
     pub fn subscription(&self, sink: &Sink) -> String {
         match sink.name() {
             FILES => self.pulsar.subscription.clone(),
@@ -344,7 +360,7 @@ impl CloudConfig {
         }
     }
 
-    /// What differs from the defaults, one line each. Secrets are hidden.
+    /// Returns one line for each setting that differs from its default. Secrets are hidden.
     pub fn effective(&self) -> Vec<String> {
         let default = Self::default();
         let mut lines = changes(&self.pulsar, &default.pulsar);
@@ -393,7 +409,7 @@ fn non_empty<T>(read: Option<Vec<T>>, default: Vec<T>) -> Vec<T> {
     read.filter(|tables| !tables.is_empty()).unwrap_or(default)
 }
 
-/// `None`: it is no sink; its other keys are not looked at.
+/// Reads one `[[sink]]` table. Returns `None`, without checking the other keys, if `kind` is missing or invalid.
 fn read_sink(fields: &mut Fields<'_, '_>) -> Option<Sink> {
     Some(match fields.take("kind", &key(SINK_KINDS).required())? {
         Stored::Files => Sink::Files(FilesSink::read(fields)),
@@ -402,19 +418,17 @@ fn read_sink(fields: &mut Fields<'_, '_>) -> Option<Sink> {
     })
 }
 
-/// The keys of a `[[sink]]` of files, with `kind` first.
+/// Returns the keys of a file sink for the generated file, starting with `kind`.
 pub(super) fn files_keys() -> Vec<Key> {
-    sink_keys::<FilesSink>(Stored::Files, vec![" What it is: compressed NDJSON files."])
+    sink_keys::<FilesSink>(Stored::Files, vec![" Type of the sink. \"files\" writes events to compressed NDJSON files."])
 }
 
-/// The same of a table.
 pub(super) fn postgres_keys() -> Vec<Key> {
-    sink_keys::<PostgresSink>(Stored::Postgres, vec![" What it is."])
+    sink_keys::<PostgresSink>(Stored::Postgres, vec![" Type of the sink."])
 }
 
-/// The same of a table of ClickHouse.
 pub(super) fn clickhouse_keys() -> Vec<Key> {
-    sink_keys::<ClickHouseSink>(Stored::ClickHouse, vec![" What it is."])
+    sink_keys::<ClickHouseSink>(Stored::ClickHouse, vec![" Type of the sink."])
 }
 
 fn sink_keys<S: Section>(kind: Stored, doc: Vec<&'static str>) -> Vec<Key> {
@@ -422,7 +436,7 @@ fn sink_keys<S: Section>(kind: Stored, doc: Vec<&'static str>) -> Vec<Key> {
     std::iter::once(kind).chain(S::keys()).collect()
 }
 
-/// All environment variables of `cloud.toml`.
+/// Returns the names of all environment variables that override keys of `cloud.toml`.
 pub(super) fn variables() -> Vec<String> {
     use super::table::variables_of;
     [

@@ -1,4 +1,4 @@
-//! What must hold between the keys of `cloud.toml`.
+//! Validation rules that involve several keys of `cloud.toml`.
 
 use std::path::Path;
 
@@ -9,10 +9,10 @@ use super::reader::{KeyPath, Reader};
 use super::rules::{Credentials, PULSAR_SCHEMES, names_differ};
 use super::table::Section;
 
-/// Largest object that S3 takes in one request (S3 API, PutObject).
+/// Maximum size of an object that S3 accepts in a single PutObject request.
 const OBJECT_BYTES_MAX: u64 = 5 << 30;
 
-/// Checks `config` as a whole.
+/// Runs all cross-key checks and records the problems in `reader`.
 pub(super) fn check(config: &CloudConfig, reader: &mut Reader<'_>) {
     names_differ::<Lane>(config.lanes.iter().map(|lane| lane.name.as_str()), reader);
     names_differ::<Cluster>(config.clusters.iter().map(|cluster| cluster.name.as_str()), reader);
@@ -36,7 +36,7 @@ pub(super) fn check(config: &CloudConfig, reader: &mut Reader<'_>) {
     .check::<Pulsar>(reader);
 }
 
-/// What a process could not do anything with, and what it would do otherwise than somebody thinks.
+/// Checks that the files in `[control]` are readable and that its settings are consistent.
 fn control(control: &Control, reader: &mut Reader<'_>) {
     for (key, path) in [
         ("controller_key", &control.controller_key),
@@ -46,12 +46,12 @@ fn control(control: &Control, reader: &mut Reader<'_>) {
         readable::<Control>(None, key, path.as_deref(), reader);
     }
     if control.absent_after < control.present_for {
-        let text = "is less than present_for: a gateway would be absent and present; write at least as much";
+        let text = "is less than present_for: a gateway would be both online and offline; write at least the value of present_for";
         reader.wrong(KeyPath::of::<Control>("absent_after"), text);
     }
-    if control.controller_key.is_some() && control.artefact_keys.is_empty() {
+    if control.controller_key.is_some() && control.artifact_keys.is_empty() {
         let text = "is empty, and controller_key is set: no document can be stored; name the keys that sign them";
-        reader.warn(KeyPath::of::<Control>("artefact_keys"), text);
+        reader.warn(KeyPath::of::<Control>("artifact_keys"), text);
     }
 }
 
@@ -72,7 +72,7 @@ fn clusters(config: &CloudConfig, reader: &mut Reader<'_>) {
         if !names.contains(&cluster.name) {
             reader.wrong(
                 key,
-                format!("{:?} is not in pulsar.clusters; add it there, or take this [[cluster]] out", cluster.name),
+                format!("{:?} is not in pulsar.clusters; add it there, or remove this [[cluster]]", cluster.name),
             );
         }
     }
@@ -81,13 +81,13 @@ fn clusters(config: &CloudConfig, reader: &mut Reader<'_>) {
         && let Some(name) = names.iter().find(|name| !is_known(name))
     {
         let text = format!(
-            "{name:?} has no [[cluster]] with its addresses; add one, or `tidegate provision` cannot tell the others of it"
+            "{name:?} has no [[cluster]] with its addresses; add one, or `tidegate provision` cannot register it with the other clusters"
         );
         reader.warn(key, text);
     }
 }
 
-/// Two sinks in one place would undo each other's work.
+/// Checks each sink, and that no two sinks share a directory or table, where they would overwrite each other's data.
 fn sinks(sinks: &[Sink], reader: &mut Reader<'_>) {
     if reader.is_wrong_in::<FilesSink>() {
         return;
@@ -129,17 +129,17 @@ fn sinks(sinks: &[Sink], reader: &mut Reader<'_>) {
     names_differ::<FilesSink>(sinks.iter().map(Sink::name), reader);
 }
 
-/// What a bucket's keys ask of each other.
+/// Checks the S3 settings of a file sink.
 fn bucket(files: &FilesSink, index: usize, reader: &mut Reader<'_>) {
     readable::<FilesSink>(Some(index), "secret_key_file", files.secret_key_file.as_deref(), reader);
     readable::<FilesSink>(Some(index), "ca_file", files.ca_file.as_deref(), reader);
     if files.bucket.is_some() && files.rotate_bytes > OBJECT_BYTES_MAX {
-        let text = "is more than the 5 GiB that S3 takes at once; write at most 5GiB, or leave out bucket";
+        let text = "is more than the 5 GiB that S3 accepts in one upload; write at most 5GiB, or leave out bucket";
         reader.wrong(KeyPath::in_table::<FilesSink>(index, "rotate_bytes"), text);
     }
 }
 
-/// A file that the configuration names must be there for this process.
+/// Reports an error if this process cannot open the file that `key` names.
 fn readable<S: Section>(index: Option<usize>, key: &'static str, path: Option<&Path>, reader: &mut Reader<'_>) {
     let Some(path) = path.filter(|_| reader.files_are_here()) else { return };
     if let Err(e) = std::fs::File::open(path) {

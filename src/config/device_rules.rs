@@ -1,4 +1,4 @@
-//! What must hold between the keys about devices: ports, certificates, who may come in, mappings and bridges.
+//! Validation rules for the device-facing sections: ports, certificates, authentication, mappings and bridges.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use super::edge::{Bridge, ClientCertificates, Commands, EdgeConfig, Http, Identi
 use super::reader::{KeyPath, Reader};
 use super::rules::{collide, is_loopback, names_differ};
 
-/// Checks the sections about devices.
+/// Runs all checks of the device-facing sections and records the problems in `reader`.
 pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
     ports(config, reader);
     certificates(config, reader);
@@ -31,7 +31,7 @@ fn command_topics(commands: &Commands, reader: &mut Reader<'_>) {
     }
 }
 
-/// Everything that listens, in the order of the file.
+/// Returns the key and address of every enabled listener, in file order.
 fn listeners(config: &EdgeConfig) -> Vec<(KeyPath, SocketAddr)> {
     let (http, mqtt) = (&config.http, &config.mqtt);
     let all = [
@@ -46,7 +46,7 @@ fn listeners(config: &EdgeConfig) -> Vec<(KeyPath, SocketAddr)> {
 }
 
 impl EdgeConfig {
-    /// Whether other machines can reach a port of it.
+    /// Returns whether any listener is reachable from other machines.
     pub fn is_reached(&self) -> bool {
         listeners(self).iter().any(|(_, address)| !address.ip().is_loopback())
     }
@@ -57,7 +57,7 @@ fn ports(config: &EdgeConfig, reader: &mut Reader<'_>) {
     for (i, (key, address)) in all.iter().enumerate() {
         let earlier = all[..i].iter().find(|(other, taken)| collide(*address, *taken) && !reader.is_wrong(*other));
         if let Some((other, taken)) = earlier {
-            reader.wrong(*key, format!("wants the same port as {other} ({taken}); choose another"));
+            reader.wrong(*key, format!("uses the same port as {other} ({taken}); choose another"));
         }
     }
 }
@@ -71,27 +71,27 @@ fn certificates(config: &EdgeConfig, reader: &mut Reader<'_>) {
         (KeyPath::of::<Mqtt>("wss_listen"), config.mqtt.wss_listen),
     ];
     for (key, _) in wants.into_iter().filter(|(_, address)| address.is_some() && tls.certificate_file.is_none()) {
-        let text = "needs tls.certificate_file and tls.key_file; \"tidegate keys\" makes a first pair".to_owned();
+        let text = "needs tls.certificate_file and tls.key_file; \"tidegate keys\" creates both".to_owned();
         reader.wrong(key, text);
     }
 }
 
-/// What the keys of `[tls]` need of each other.
+/// Checks that the keys of `[tls]` that depend on each other are set together.
 pub(super) fn pair(tls: &Tls, reader: &mut Reader<'_>) {
     let (certificate, private) = (KeyPath::of::<Tls>("certificate_file"), KeyPath::of::<Tls>("key_file"));
     if tls.certificate_file.is_some() && tls.key_file.is_none() {
-        reader.wrong(certificate, "needs tls.key_file as well; \"tidegate keys\" makes both".to_owned());
+        reader.wrong(certificate, "needs tls.key_file as well; \"tidegate keys\" creates both".to_owned());
     }
     if tls.key_file.is_some() && tls.certificate_file.is_none() {
-        reader.wrong(private, "needs tls.certificate_file as well; \"tidegate keys\" makes both".to_owned());
+        reader.wrong(private, "needs tls.certificate_file as well; \"tidegate keys\" creates both".to_owned());
     }
     if tls.client_certificates != ClientCertificates::Off && tls.client_ca_file.is_none() {
-        let text = "needs tls.client_ca_file: the authorities that clients' certificates come from".to_owned();
+        let text = "needs tls.client_ca_file: the CA certificates that client certificates are verified against".to_owned();
         reader.wrong(KeyPath::of::<Tls>("client_certificates"), text);
     }
 }
 
-/// What other machines reach must say who may come in.
+/// Requires an explicit `identity.mode` if any listener is reachable from other machines.
 fn known(config: &EdgeConfig, reader: &mut Reader<'_>) {
     let mode = KeyPath::of::<Identity>("mode");
     let reached = listeners(config).into_iter().find(|(_, address)| !address.ip().is_loopback());
@@ -100,7 +100,7 @@ fn known(config: &EdgeConfig, reader: &mut Reader<'_>) {
         && !reader.is_wrong(key)
     {
         let text = format!(
-            "{address} can be reached by other machines; say who may come in: identity.mode = \"required\", or \"open\" \
+            "{address} can be reached by other machines; set identity.mode = \"required\", or \"open\" \
              on a closed network"
         );
         reader.wrong(key, text);
@@ -130,19 +130,19 @@ fn mappings(config: &EdgeConfig, reader: &mut Reader<'_>) {
     }
 }
 
-/// What a mapping fills in besides the levels that its topic names.
+/// Placeholders that every mapping template can use, in addition to the named levels of its topic.
 const FILLED_IN: [&str; 2] = ["topic", "client"];
 
-/// The name in `{name}`.
+/// Returns `name` if `level` has the form `{name}`.
 fn name_of(level: &str) -> Option<&str> {
     level.strip_prefix('{')?.strip_suffix('}')
 }
 
-/// `topic` names whole levels, each by a name of its own, and can match something.
+/// Checks that a mapping's topic filter can match, and that each placeholder is a whole level with a unique name.
 fn names_levels(topic: &str) -> Result<(), String> {
     if topic.starts_with('$') && !topic.starts_with("$dapr/") {
         return Err(
-            "never matches: topics that begin with $ are the broker's own; leave this [[mapping]] out".to_owned()
+            "never matches: topics that begin with $ are reserved for the broker; remove this [[mapping]]".to_owned()
         );
     }
     let mut seen: Vec<&str> = Vec::new();
@@ -155,7 +155,7 @@ fn names_levels(topic: &str) -> Result<(), String> {
             ));
         };
         if FILLED_IN.contains(&name) {
-            return Err(format!("names a level {level}, which has a meaning of its own; choose another name"));
+            return Err(format!("names a level {level}, which is a built-in placeholder; choose another name"));
         }
         if seen.contains(&name) {
             return Err(format!("has the level {level} twice; give each a name of its own, or write + for one"));
@@ -165,9 +165,9 @@ fn names_levels(topic: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Every brace of `template` belongs to a name that there is.
+/// Checks that the braces in `template` are balanced and that every placeholder is defined.
 fn fills(template: &str, topic: &str) -> Result<(), String> {
-    let unpaired = || format!("{template:?} has a {{ or }} that belongs to no {{name}}; take it out");
+    let unpaired = || format!("{template:?} has a {{ or }} that is not part of a {{name}}; remove it");
     let mut rest = template;
     while let Some((before, after)) = rest.split_once('{') {
         let (name, after) = after.split_once('}').ok_or_else(unpaired)?;
@@ -204,16 +204,16 @@ fn bridges(config: &EdgeConfig, reader: &mut Reader<'_>) {
         let has_password = bridge.password.is_some() || bridge.password_file.is_some();
         if has_password && bridge.user_name.is_none() {
             // MQTT 3.1.1 §3.1.2.9.
-            reader.wrong(key(password), "needs user_name as well: MQTT 3.1.1 knows no password without it".to_owned());
+            reader.wrong(key(password), "needs user_name as well: MQTT 3.1.1 does not allow a password without one".to_owned());
         }
         if has_password && in_the_clear(&bridge.url) {
-            reader.warn(key(password), format!("goes to {} unencrypted; write mqtts:// to have TLS", bridge.url));
+            reader.warn(key(password), format!("goes to {} unencrypted; write mqtts:// to use TLS", bridge.url));
         }
         let own = [("mqtt.listen", config.mqtt.listen), ("mqtt.tls_listen", config.mqtt.tls_listen)];
         let own = own.into_iter().find(|(_, address)| address.is_some_and(|address| is_ours(&bridge.url, address)));
         if let Some((listener, _)) = own {
             let text = format!(
-                "is this gateway's own {listener}: each message would come in again and again; name another broker"
+                "is this gateway's own {listener}: messages would loop forever; name another broker"
             );
             reader.wrong(key("url"), text);
         }
@@ -223,7 +223,7 @@ fn bridges(config: &EdgeConfig, reader: &mut Reader<'_>) {
         let twin = |other: &&Bridge| other.url == bridge.url && other.client_id == bridge.client_id;
         if bridge.client_id.is_some() && bridges[..index].iter().any(|other| twin(&other)) {
             let text =
-                "is that of an earlier [[bridge]] to the same broker: they would throw each other out; choose another";
+                "is already used by an earlier [[bridge]] to the same broker, so they would disconnect each other; choose another";
             reader.wrong(key("client_id"), text.to_owned());
         }
         let tls = bridge.ca_file.is_some() || bridge.certificate_file.is_some();
@@ -233,7 +233,7 @@ fn bridges(config: &EdgeConfig, reader: &mut Reader<'_>) {
     }
 }
 
-/// Whether `url` is where we listen ourselves, as far as the text tells.
+/// Returns whether `url` points at the gateway's own `listener`. Host names are not resolved.
 fn is_ours(url: &str, listener: SocketAddr) -> bool {
     let place = url.split_once("://").map_or(url, |(_, rest)| rest);
     let Some((host, port)) = place.rsplit_once(':') else { return false };

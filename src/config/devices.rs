@@ -1,4 +1,5 @@
-//! The sections of `edge.toml` about devices: `[mqtt]`, `[tls]`, `[identity]`, `[[mapping]]`, `[[bridge]]`, `[commands]`.
+//! The device-facing sections of `edge.toml`: `[mqtt]`, `[tls]`, `[identity]`, `[[mapping]]`, `[[bridge]]` and
+//! `[commands]`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -19,115 +20,129 @@ const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
 section! {
-    /// `[mqtt]`: the MQTT way in (3.1.1 and 5.0), and the site's own messaging.
+    /// `[mqtt]`: the built-in MQTT broker (3.1.1 and 5.0). It turns messages into events and also delivers them to
+    /// local subscribers.
     "mqtt" => Mqtt {
-        /// Address and port for plain TCP, or "off".
+        /// Address and port for MQTT over plain TCP, or "off".
         listen: Option<SocketAddr> = Some(SocketAddr::from(([127, 0, 0, 1], 1883))), key(OrOff(Address));
-        /// Address and port for TLS, with the certificate of `[tls]`.
+        /// Address and port for MQTT over TLS. Requires a certificate in `[tls]`.
         tls_listen: Option<SocketAddr> = None, key(OrOff(Address)).default_note("\"off\"").example("\"0.0.0.0:8883\"");
-        /// Address and port for WebSocket, on any path.
+        /// Address and port for MQTT over WebSocket. Any URL path is accepted.
         ws_listen: Option<SocketAddr> = None, key(OrOff(Address)).default_note("\"off\"").example("\"127.0.0.1:9001\"");
-        /// Address and port for WebSocket over TLS.
+        /// Address and port for MQTT over WebSocket with TLS. Requires a certificate in `[tls]`.
         wss_listen: Option<SocketAddr> = None, key(OrOff(Address)).default_note("\"off\"").example("\"0.0.0.0:9443\"");
-        /// Most connections at once, over all of these; further ones wait in the kernel's queue.
+        /// Maximum number of concurrent connections across all MQTT listeners. Further connections wait in the kernel's
+        /// listen queue.
         max_connections: usize = 10_240, key(Count(1, 1_000_000));
-        /// Time for TLS, the WebSocket upgrade and CONNECT to arrive.
+        /// Time that a new client has to complete the TLS handshake and WebSocket upgrade and to send CONNECT.
         connect_timeout: Duration = Duration::from_secs(10), key(Time(Duration::from_millis(100), DAY));
-        /// Longest keep-alive; a client that asks for more, or for none, is told to use this (5.0).
+        /// Maximum keep-alive interval. An MQTT 5.0 client that requests a longer one, or none, is told to use this
+        /// value.
         keep_alive_max: Duration = Duration::from_secs(600), key(Time(SECOND, Duration::from_secs(65_535)));
-        /// Largest packet, in bytes. A larger message is dropped: its sender gets an acknowledgement (5.0: with reason 0x97) and the log
-        /// has a line.
+        /// Maximum size of an MQTT packet. A larger message is dropped and logged, but still acknowledged (with reason
+        /// code 0x97 in MQTT 5.0).
         max_packet: u64 = 4 * MIB, key(Size(KIB, 16 * MIB));
-        /// Most messages with QoS 1 and 2 that a client should have under way to us. More of QoS 1 just wait.
+        /// Receive Maximum: how many unacknowledged QoS 1 and 2 messages a client may have in flight to the gateway.
+        /// Further QoS 1 messages are delayed, not rejected.
         receive_max: u16 = 100, key(Count(1, 65_535));
-        /// Most topic aliases per client and direction.
+        /// Maximum number of topic aliases per client in each direction (MQTT 5.0). 0 disables aliases.
         topic_alias_max: u16 = 16, key(Count(0, 65_535));
-        /// Longest time that a session outlives its connection.
+        /// Maximum time for which a session is kept after its client disconnects.
         session_expiry_max: Duration = Duration::from_secs(7 * 86_400), key(Time(Duration::ZERO, DAY * 3650));
-        /// Most sessions, with and without a connection. For one more the longest absent of the identity with the most ends.
+        /// Maximum number of sessions, connected or not. At the limit, the identity with the most sessions loses the
+        /// one that has been offline longest.
         max_sessions: usize = 20_480, key(Count(1, 1_000_000));
-        /// Most messages that wait in one session.
+        /// Maximum number of messages queued for one session.
         max_queued: usize = 1000, key(Count(1, 65_535));
-        /// Most bytes that wait in one session. Less than twice `max_packet` lets a large message push out others.
+        /// Maximum size of the messages queued for one session. Use at least twice `max_packet`, or one large message
+        /// can push the others out.
         max_queued_bytes: u64 = 8 * MIB, key(Size(KIB, GIB));
-        /// Most bytes that wait in all sessions together, beyond 8 KiB for each connection. On disk sessions take up to four times
-        /// this, those 8 KiB, `max_retained_bytes`, `max_state_bytes`, and 1 KiB for each of `max_sessions`; `tidegate check` says how much
-        /// that is.
+        /// Maximum size of the messages queued for all sessions together, in addition to 8 KiB guaranteed to each
+        /// connection. On disk, the session store needs up to four times the sum of this value, those 8 KiB,
+        /// `max_retained_bytes`, `max_state_bytes` and 1 KiB per `max_sessions`. `tidegate check` prints the total.
         max_total_bytes: u64 = 64 * MIB, key(Size(64 * KIB, 64 * GIB));
-        /// Most bytes for everything else that sessions keep, all together: subscriptions, wills, unfinished QoS 2 messages, topic aliases.
-        /// Each session has 1 KiB besides. Subscriptions have no other limit: 32 MiB are about 35,000, of which one device may use three quarters.
+        /// Maximum memory for the remaining state of all sessions: subscriptions, wills, unfinished QoS 2 exchanges and
+        /// topic aliases. Each session gets another 1 KiB. This is the only limit on subscriptions: 32 MiB holds about
+        /// 35,000, and one device may use three quarters of it.
         max_state_bytes: u64 = 32 * MIB, key(Size(64 * KIB, STATE_BYTES_MAX));
-        /// Most retained messages; `max_retained_bytes` is usually reached first.
+        /// Maximum number of retained messages. `max_retained_bytes` is usually reached first.
         max_retained: usize = 100_000, key(Count(0, 10_000_000));
-        /// Most bytes of retained messages.
+        /// Maximum total size of all retained messages.
         max_retained_bytes: u64 = 16 * MIB, key(Size(0, 64 * GIB));
-        /// What happens to a message on a topic that no `[[mapping]]` and no lane's `mqtt` names: "upstream" or "local".
+        /// Handling of messages whose topic matches no `[[mapping]]` and no lane's `mqtt` list. "upstream" also sends
+        /// them to Pulsar; "local" delivers them only to local subscribers.
         unmapped: Unmapped = Unmapped::Upstream,
             key(Choice(&[("upstream", Unmapped::Upstream), ("local", Unmapped::Local)]));
-        /// Topic on which events that came by HTTP are published to local subscribers; {device} and {type} are filled in.
+        /// MQTT topic on which events received over HTTP are also published to local subscribers. {device} and {type}
+        /// are replaced with the event's values.
         http_topic: Option<String> = None, key(Optional(Text(1024))).example("\"http/{device}/{type}\"");
-        /// How often the $SYS topics are published; 0: never.
+        /// Interval at which the broker publishes its statistics under $SYS. "0s" disables them.
         sys_interval: Duration = Duration::from_secs(10), key(Time(Duration::ZERO, DAY));
     }
 }
 
-/// What a client with a connection may have waiting whatever the others do. Some fifty small messages, or a command.
+/// Queue space guaranteed to each connected client regardless of other clients: about fifty small messages, or one
+/// command.
 pub const CONNECTION_BYTES: u64 = 8 * KIB;
 
-/// What a session may have besides messages that wait, whatever the others do: its names, two or three filters, a small will.
+/// State memory guaranteed to each session regardless of other sessions: its names, two or three filters and a small
+/// will.
 pub const SESSION_BYTES: u64 = KIB;
 
-/// Largest `mqtt.max_state_bytes`: one session can have three quarters of it, a third of that as the text of its filters, and the journal
-/// takes records of 32 MiB.
+/// Upper bound for `mqtt.max_state_bytes`, which keeps a session within the journal's 32 MiB record limit. One session
+/// can use three quarters of the budget, a third of that as filter text.
 const STATE_BYTES_MAX: u64 = 64 * MIB;
 
-/// Disk space of the MQTT journal for each byte that is alive, at most: it must fit into a third of it, and leave a quarter of that
-/// for what changes while it is written anew.
+/// Ratio of the MQTT journal's disk space to its live data. Live data must fit into a third of the space, with a
+/// quarter of that left for changes during compaction.
 const DISK_FACTOR: u64 = 4;
 
 impl Mqtt {
-    /// Most bytes of what the MQTT way in keeps over a restart.
+    /// Returns the maximum size of the broker state that is kept across restarts.
     pub fn alive_bytes_max(&self) -> u64 {
         let connections = CONNECTION_BYTES.saturating_mul(self.max_connections as u64);
         let sessions = SESSION_BYTES.saturating_mul(self.max_sessions as u64).saturating_add(self.max_state_bytes);
-        // One message that is larger than the rest gets through.
+        // A single message is admitted even if it exceeds the total queue budget.
         let queues = self.max_total_bytes.max(self.max_packet);
         let parts = [queues, self.max_retained_bytes, connections, sessions];
         parts.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// Most bytes that it takes on disk.
+    /// Returns the maximum disk space of the MQTT session store.
     pub fn disk_bytes_max(&self) -> u64 {
         self.alive_bytes_max().saturating_mul(DISK_FACTOR)
     }
 }
 
-/// Where messages go that no mapping names.
+/// The destination of MQTT messages that match no mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unmapped {
-    /// To Pulsar.
+    /// Send them to Pulsar as well as to local subscribers.
     Upstream,
-    /// To local subscribers only.
+    /// Deliver them only to local subscribers.
     Local,
 }
 
 section! {
-    /// `[tls]`: the certificate that clients see. Replaced files take effect within seconds, without a restart.
+    /// `[tls]`: the server certificate for all TLS listeners, and the verification of client certificates. Replaced
+    /// files take effect within seconds, without a restart.
     "tls" => Tls {
-        /// PEM file with the certificate and those between it and its authority. `tidegate keys` makes a first one.
+        /// PEM file with the server certificate, followed by any intermediate certificates. `tidegate keys` can create
+        /// one to get started.
         certificate_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/server.pem\"");
-        /// PEM file with its private key.
+        /// PEM file with the unencrypted private key for `certificate_file`.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/server.key\"");
-        /// PEM file with the authorities that clients' certificates come from.
+        /// PEM file with the CA certificates used to verify client certificates.
         client_ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/clients-ca.pem\"");
-        /// Whether clients show a certificate: "off", "optional", "required".
+        /// Whether clients authenticate with a TLS certificate. "optional" verifies a certificate if the client
+        /// presents one; "required" rejects clients without one. Both need `client_ca_file`.
         client_certificates: ClientCertificates = ClientCertificates::Off,
             key(Choice(&[
                 ("off", ClientCertificates::Off),
                 ("optional", ClientCertificates::Optional),
                 ("required", ClientCertificates::Required),
             ]));
-        /// Oldest version that is spoken.
+        /// Minimum TLS version that clients may use.
         min_version: TlsVersion = TlsVersion::V12, key(Choice(&[("1.2", TlsVersion::V12), ("1.3", TlsVersion::V13)]));
     }
 }
@@ -140,69 +155,76 @@ impl From<&Tls> for server::Tls {
 }
 
 section! {
-    /// `[identity]`: who may come in, by HTTP and MQTT alike, and what each may do.
+    /// `[identity]`: authentication, permissions and rate limits of devices, for both HTTP and MQTT.
     "identity" => Identity {
-        /// "open": everybody may do what `publish` and `subscribe` allow, for a closed network; "required": only who is known.
-        /// Must be set when anything listens on an address that other machines reach. Where it is not set, everybody on this machine
-        /// may be a device, and commands to devices take the token in `local.token` in `node.data_dir`.
+        /// Whether devices must authenticate. "required" admits only known devices. "open" admits any client with the
+        /// permissions in `publish` and `subscribe`, and is meant for closed networks.
+        /// Must be set if any listener is reachable from other machines. If not set, any local program may act as a
+        /// device, and sending commands to devices requires the token in the file `local.token` in `node.data_dir`.
         mode: Option<IdentityMode> = None,
             key(Optional(Choice(&[("open", IdentityMode::Open), ("required", IdentityMode::Required)])))
                 .default_note("\"open\" while everything listens on this machine only").example("\"required\"");
-        /// File with the devices: names, hashed tokens and passwords, certificates, rights. Read again when it changes.
-        /// `tidegate devices` writes it.
+        /// File that lists the devices with their hashed tokens and passwords, certificates and permissions. Manage it
+        /// with `tidegate devices`. Changes take effect without a restart.
         devices_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/devices.toml\"");
-        /// PEM file with the public key that JSON web tokens are signed with (RS256, ES256, EdDSA).
+        /// PEM file with the public key used to verify JSON Web Tokens from devices (RS256, ES256 or EdDSA).
         jwt_key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/jwt.pem\"");
-        /// Issuer that a token must name.
+        /// Issuer (`iss` claim) that a device's JWT must have.
         jwt_issuer: Option<String> = None, key(Optional(Text(1024))).example("\"https://id.example.com\"");
-        /// Audience that a token must name.
+        /// Audience (`aud` claim) that a device's JWT must have.
         jwt_audience: Option<String> = None, key(Optional(Text(1024))).example("\"tidegate\"");
-        /// Claim that names the device.
+        /// JWT claim that contains the device name.
         jwt_claim: String = "sub".into(), key(Text(64));
-        /// What of a client certificate names the device: its first DNS name, its first URI, or the common name.
+        /// Field of a client certificate that contains the device name: the common name, the first DNS name or the
+        /// first URI.
         certificate_name: CertificateName = CertificateName::CommonName,
             key(Choice(&[
                 ("common-name", CertificateName::CommonName),
                 ("dns", CertificateName::Dns),
                 ("uri", CertificateName::Uri),
             ]));
-        /// Topics a device may publish to unless the devices file says otherwise; {device} is its name. In open mode: "#".
-        /// Topics of commands and configurations are the gateway's and operators' in any case.
+        /// Topic filters that a device may publish to, unless the devices file overrides them. {device} stands for the
+        /// device name. In open mode the default is "#". Command and configuration topics are always reserved for the
+        /// gateway and operators.
         publish: Vec<String> = vec!["devices/{device}/#".into()], key(List(TopicFilter, 64));
-        /// Topics a device may subscribe to unless the devices file says otherwise. In open mode: "#".
+        /// Topic filters that a device may subscribe to, unless the devices file overrides them. In open mode the
+        /// default is "#".
         subscribe: Vec<String> = vec!["devices/{device}/#".into(), "site/#".into()], key(List(TopicFilter, 64));
-        /// Topics that nobody may subscribe to, also in open mode. Wider filters are taken and get nothing from these.
+        /// Topic filters that no client may subscribe to, even in open mode. Broader subscriptions are accepted but
+        /// receive no messages from these topics.
         deny_subscribe: Vec<String> = Vec::new(), key(List(TopicFilter, 64)).example("[\"secret/#\"]");
-        /// Most connections of one device at once, HTTP and MQTT together.
+        /// Maximum number of concurrent connections per device, HTTP and MQTT together.
         max_connections: usize = 16, key(Count(1, 1_000_000));
-        /// Most events a second of one device; 0: no limit. Beyond it: 429 by HTTP; by MQTT the gateway reads no faster, and
-        /// tells clients of 5.0 (0x97) what would wait for more than 2 s.
-        max_events: u64 = 0, key(Count(0, 10_000_000));
-        /// Most bytes a second of one device; 0: no limit.
-        max_bytes: u64 = 0, key(Size(0, 64 * GIB));
-        /// Most events a second of all devices together; 0: no limit.
-        total_events: u64 = 0, key(Count(0, 10_000_000));
-        /// Most bytes a second of all devices together; 0: no limit.
-        total_bytes: u64 = 0, key(Size(0, 64 * GIB));
-        /// Failed attempts of one address after which it must wait; each further one doubles the wait, up to `lockout_max`.
+        /// Maximum number of events per second from one device. 0 means no limit. Above the limit, HTTP requests get
+        /// status 429 and MQTT connections are read more slowly. MQTT 5.0 messages that would wait more than 2 s are
+        /// rejected with reason code 0x97.
+        max_events_per_second: u64 = 0, key(Count(0, 10_000_000));
+        /// Maximum number of bytes per second from one device. 0 means no limit.
+        max_bytes_per_second: u64 = 0, key(Size(0, 64 * GIB));
+        /// Maximum number of events per second from all devices together. 0 means no limit.
+        total_events_per_second: u64 = 0, key(Count(0, 10_000_000));
+        /// Maximum number of bytes per second from all devices together. 0 means no limit.
+        total_bytes_per_second: u64 = 0, key(Size(0, 64 * GIB));
+        /// Number of failed logins after which a client address is locked out for one second. Each further failure
+        /// doubles the lockout, up to `lockout_max`.
         lockout_after: u32 = 5, key(Count(1, 1000));
-        /// Longest wait of an address after failed attempts.
+        /// Maximum time for which a client address is locked out after failed logins.
         lockout_max: Duration = Duration::from_secs(300), key(Time(SECOND, DAY));
-        /// Most disk space for the log of refusals (node.data_dir/audit), in bytes.
+        /// Maximum disk space for the audit log of denied access, which is stored in node.data_dir/audit.
         audit_bytes: u64 = 4 * MIB, key(Size(64 * KIB, GIB));
     }
 }
 
-/// Who may come in.
+/// Whether clients must authenticate (`identity.mode`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdentityMode {
-    /// Everybody.
+    /// Clients are admitted without credentials.
     Open,
-    /// Only who shows a credential.
+    /// Only clients with valid credentials are admitted.
     Required,
 }
 
-/// Which part of a certificate names the device.
+/// The field of a client certificate that contains the device name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CertificateName {
     CommonName,
@@ -211,81 +233,85 @@ pub enum CertificateName {
 }
 
 section! {
-    /// `[[mapping]]`: what becomes of messages on some topics, from MQTT and bridges alike. The first that matches a topic counts.
+    /// `[[mapping]]`: a rule that turns MQTT messages, from local clients or bridges, into events. The first mapping
+    /// whose topic filter matches is used.
     "mapping" => Mapping {
-        /// Topic filter; a level may be named, such as {device}: it matches like +, and the name can be used below.
-        /// What programs publish by Dapr's calls comes on $dapr/PUBSUB/TOPIC, which no other filter matches.
+        /// MQTT topic filter of the mapping. A named level such as {device} matches like + and can be used in `type`
+        /// and `subject`. Messages published through the Dapr API have the topic $dapr/PUBSUB/TOPIC, which only filters
+        /// that start with $dapr/ match.
         topic: String = "#".into(), key(TopicFilter).required().example("\"plants/{plant}/{device}/telemetry\"");
-        /// false: for local subscribers only.
+        /// Whether matching messages are sent to Pulsar. If false, they only reach local subscribers.
         upstream: bool = true, key(Flag);
-        /// Lane; by default the one whose `mqtt` or `types` match.
+        /// Lane for the resulting events. If not set, the lane is chosen by the lanes' `mqtt` and `types` lists.
         lane: Option<String> = None, key(Optional(LANE_NAME)).example("\"telemetry\"");
-        /// Type of the event; {names} of the topic are filled in, {topic} is all of it with "." for "/", {client} the client id
-        /// or the bridge's name.
+        /// Template for the event type. It can contain the named levels of the topic, {topic} for the whole topic with
+        /// "." instead of "/", and {client} for the client ID or bridge name.
         r#type: Option<String> = None, key(Optional(Text(1024))).default_note("mqtt.message").example("\"telemetry\"");
-        /// Subject of the event, which keeps events in order; by default {device} if the topic names it, else the
-        /// device that sent it, else the topic.
+        /// Template for the event subject. Events with the same subject stay in order. If not set, the subject is the
+        /// {device} level of the topic, or else the name of the sending device, or else the topic.
         subject: Option<String> = None, key(Optional(Text(1024))).example("\"{plant}.{device}\"");
-        /// Content type of the payload where the message (5.0) does not name one.
+        /// Content type of the payload, used if the message has no MQTT 5.0 Content Type property.
         content_type: Option<String> = None, key(Optional(Text(256))).example("\"application/json\"");
-        /// "data": the payload is the event's data; "cloudevents": it is a CloudEvent in JSON, as the content type
-        /// application/cloudevents+json says anyway.
+        /// Format of the payload. "data" uses it as the event's data. "cloudevents" parses it as a CloudEvent in JSON,
+        /// which also happens for any message with the content type application/cloudevents+json.
         payload: Payload = Payload::Data, key(Choice(&[("data", Payload::Data), ("cloudevents", Payload::CloudEvents)]));
     }
 }
 
-/// What a payload is.
+/// The format of an MQTT payload (`mapping.payload`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// The event's data.
+    /// The payload becomes the event's data unchanged.
     Data,
-    /// A structured CloudEvent.
+    /// The payload is a CloudEvent in structured JSON mode.
     CloudEvents,
 }
 
 section! {
-    /// `[[bridge]]`: an existing MQTT broker whose messages are taken like those of our own clients.
-    /// While this gateway is off or full, or the network slow, that broker must keep the messages: mosquitto drops beyond
-    /// `max_queued_messages`, 1000 unless set. Raise it there.
+    /// `[[bridge]]`: a connection to an existing MQTT broker, whose messages are handled like those of local clients.
+    /// That broker must queue the messages while this gateway is down or full, or the network is slow. Mosquitto drops
+    /// messages beyond `max_queued_messages` (1000 by default), so raise that setting there.
     "bridge" => Bridge {
-        /// 1 to 32 lower-case letters, digits, `-`.
+        /// Unique name of the bridge: 1 to 32 lower-case letters, digits or `-`.
         name: String = "bridge".into(), key(LANE_NAME).required().example("\"old-broker\"");
-        /// `mqtt://host:port` or `mqtts://host:port`.
+        /// Address of the remote broker: `mqtt://host:port`, or `mqtts://host:port` for TLS.
         url: String = "mqtt://127.0.0.1:1883".into(), key(MqttUrl).required().example("\"mqtt://192.168.1.5:1883\"");
-        /// Topics to subscribe to there.
+        /// Topic filters to subscribe to on the remote broker.
         topics: Vec<String> = vec!["#".into()], key(List(TopicFilter, 64));
-        /// Highest quality of service of the subscriptions. With 2 nothing comes twice while this gateway runs; after a
-        /// power cut or a kill some may, as with 1. With mosquitto before 2.0.13 (Debian 12 has 2.0.11) prefer 1: with 2 and tens
-        /// of thousands of messages waiting there, it may send nothing for a minute.
+        /// Maximum QoS of the subscriptions. QoS 2 prevents duplicates while the gateway runs, but not after a crash or
+        /// power cut. Prefer 1 with mosquitto before 2.0.13 (Debian 12 ships 2.0.11): with QoS 2 and tens of thousands
+        /// of queued messages, it may send nothing for a minute.
         qos: u8 = 1, key(Count(1, 2));
-        /// Protocol version.
+        /// MQTT protocol version used to connect to the remote broker.
         version: BridgeVersion = BridgeVersion::V311,
             key(Choice(&[("3.1.1", BridgeVersion::V311), ("5.0", BridgeVersion::V5)]));
-        /// Client id there; must not change, or what that broker keeps for us is lost.
+        /// Client ID on the remote broker. Do not change it, or the messages that the broker has queued for this
+        /// gateway are lost.
         client_id: Option<String> = None, key(Optional(Text(256))).default_note("tidegate-{node.id}-{name}").example("\"tidegate-press-7\"");
-        /// User name.
+        /// User name for logging in to the remote broker.
         user_name: Option<String> = None, key(Optional(Text(1024))).example("\"tidegate\"");
-        /// Password. Prefer `password_file`.
+        /// Password for the remote broker. Prefer `password_file`, which keeps the secret out of this file.
         password: Option<Secret> = None, key(Optional(SecretText)).example("\"…\"");
-        /// File with the password; read at every connect.
+        /// File that contains the password for the remote broker, reread for every connection.
         password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/bridge-password\"");
-        /// PEM file with the authorities to trust for `mqtts://`, instead of the public ones.
+        /// PEM file with the CA certificates used to verify an `mqtts://` broker. If not set, the public CAs are
+        /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/bridge-ca.pem\"");
-        /// PEM file with our certificate for that broker.
+        /// PEM file with the TLS client certificate to present to the remote broker.
         certificate_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/bridge.pem\"");
-        /// PEM file with its private key.
+        /// PEM file with the private key for `certificate_file`.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/bridge.key\"");
-        /// Keep-alive.
+        /// MQTT keep-alive interval of the connection to the remote broker.
         keep_alive: Duration = Duration::from_secs(30), key(Time(Duration::from_secs(5), Duration::from_secs(65_535)));
-        /// Most messages taken and not yet on disk.
+        /// Maximum number of messages received from the remote broker but not yet stored on disk.
         in_flight: u16 = 100, key(Count(1, 65_535));
-        /// Also publish what comes from there to our own subscribers. If that broker has a bridge to us that speaks 5.0, set
-        /// `version` to 5.0 as well, or messages go round.
+        /// Also publish the bridged messages to local subscribers. If the remote broker has its own MQTT 5.0 bridge to
+        /// this gateway, set `version` to "5.0" too, or messages will loop.
         local: bool = false, key(Flag);
     }
 }
 
-/// Protocol version of a bridge.
+/// The MQTT protocol version that a bridge uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BridgeVersion {
     V311,
@@ -293,21 +319,24 @@ pub enum BridgeVersion {
 }
 
 section! {
-    /// `[commands]`: commands and configuration for devices, which wait here until the device takes them.
+    /// `[commands]`: commands and configuration for devices. The gateway stores them until the device receives them.
     "commands" => Commands {
-        /// Topic of a device's commands; below it one topic per command.
+        /// MQTT topic under which a device receives commands, with one subtopic per command. Must contain the level
+        /// {device}.
         topic: String = "devices/{device}/commands".into(), key(TopicFilter);
-        /// Topic on which a device's configuration is retained.
+        /// MQTT topic on which a device's configuration is published as a retained message. Must contain the level
+        /// {device}.
         config_topic: String = "devices/{device}/config".into(), key(TopicFilter);
-        /// Most commands that wait for one device.
+        /// Maximum number of pending commands per device.
         max_waiting: usize = 100, key(Count(1, 10_000));
-        /// Most bytes that wait for all devices together. On disk (node.data_dir/commands) up to six times as much.
+        /// Maximum size of the pending commands of all devices together. They take up to six times as much disk space
+        /// in node.data_dir/commands.
         max_bytes: u64 = 16 * MIB, key(Size(64 * KIB, GIB));
-        /// Largest command, in bytes.
+        /// Maximum size of one command.
         max_command: u64 = 64 * KIB, key(Size(KIB, 4 * MIB));
-        /// How long a command waits unless it says otherwise.
+        /// Time after which a pending command expires, unless the command sets its own expiry.
         expiry: Duration = Duration::from_secs(7 * 86_400), key(Time(SECOND, DAY * 3650));
-        /// Longest wait of a long poll.
+        /// Maximum time that an HTTP long poll is held open.
         max_wait: Duration = Duration::from_secs(60), key(Time(SECOND, Duration::from_secs(3600)));
     }
 }

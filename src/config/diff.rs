@@ -1,4 +1,4 @@
-//! What differs between two configurations, or two documents: key by key, whatever the files look like. [pure]
+//! Compares two configurations or two pushed documents key by key, independent of file layout. [pure]
 
 use std::fmt;
 
@@ -6,22 +6,23 @@ use serde_json::{Map, Value as Json};
 
 use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, Mapping, TAKES_NOTHING};
 use super::overlay::{Header, Overlaid};
+use super::renamed::RENAMED;
 use super::table::Section;
 
-/// What stands for a key that a document does not name.
+/// Placeholder shown for a key that a document does not set.
 const NOT_NAMED: &str = "(not in the document)";
 
-/// What stands for a key without a value, or a table that is not there.
+/// Placeholder shown for an unset key or a missing table.
 const NOT_SET: &str = "(not set)";
 
-/// One key, or one table of `[[lane]]` and the like, that differs.
+/// One difference: a changed key, or an added, removed or reordered table of an array such as `[[lane]]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// `uplink.window`, `lane alarms.types`, `lane alarms`, `lane order`.
+    /// The changed item, for example `uplink.window`, `lane alarms.types` or `lane alarms`.
     pub key: String,
-    /// As TOML; secrets are hidden.
+    /// The old value in TOML syntax, with secrets hidden.
     pub old: String,
-    /// As TOML; secrets are hidden.
+    /// The new value in TOML syntax, with secrets hidden.
     pub new: String,
 }
 
@@ -31,26 +32,26 @@ impl fmt::Display for Change {
     }
 }
 
-/// What differs between two configurations of a gateway, in the order of the file.
+/// Returns the differences between two gateway configurations, in file order.
 pub fn configurations(old: &EdgeConfig, new: &EdgeConfig) -> Vec<Change> {
     compare(&entries(old), &entries(new), NOT_SET)
 }
 
-/// What differs between two documents: also whether they name a key at all.
+/// Returns the differences between two pushed documents, including keys that only one of them sets.
 pub fn documents(old: &Overlaid, new: &Overlaid) -> Vec<Change> {
     compare(&named(old), &named(new), NOT_NAMED)
 }
 
-/// One value. In an array of tables with the table's name; the tables' order is an entry of its own.
+/// One key and its value in a flattened configuration. The order of an array's tables is an entry of its own.
 #[derive(Clone, Debug)]
 struct Entry {
     section: &'static str,
-    /// The name of the table, where there are several.
+    /// The name of the table, if the section is an array of tables.
     table: Option<String>,
     key: &'static str,
     shown: Option<String>,
     compared: Option<String>,
-    /// Has the value that it has when nobody sets it.
+    /// Whether the value equals the key's default.
     is_default: bool,
 }
 
@@ -71,10 +72,11 @@ impl Entry {
     }
 }
 
-/// The key of the entry that holds the order of tables; no key of ours has a blank.
+/// Pseudo-key for the order of an array's tables. It contains spaces, so it cannot collide with a real key.
 const ORDER: &str = "in this order";
 
-/// All but `[[model]]`: no document sets it, and the arguments of its programs may be anything.
+/// Flattens `config` into entries. `[[model]]` is skipped because documents cannot set it and its program arguments may
+/// be sensitive.
 fn entries(config: &EdgeConfig) -> Vec<Entry> {
     let mut all = plain(&config.node);
     all.extend(plain(&config.http));
@@ -93,7 +95,7 @@ fn entries(config: &EdgeConfig) -> Vec<Entry> {
     all.extend(plain(&config.models));
     all.extend(plain(&config.trace));
     all.extend(plain(&config.log));
-    // What a lane with MQTT topics alone is given in place of types is not what somebody wrote.
+    // Hide the placeholder `types` that is added internally to lanes that only have MQTT topics.
     let nothing = format!("[{TAKES_NOTHING:?}]");
     all.retain(|entry| entry.key != "types" || entry.shown.as_ref() != Some(&nothing));
     all
@@ -139,7 +141,7 @@ fn tables<S: Section + Default>(tables: &[S], name: fn(&S) -> &String) -> Vec<En
     let mut names: Vec<String> = Vec::new();
     let mut all = Vec::new();
     for one in tables {
-        // Two mappings may have one topic: the first that matches counts.
+        // Two mappings may have the same topic, so number the repeats.
         let again = names.iter().filter(|known| known.split(" #").next() == Some(name(one))).count();
         let called = if again == 0 { name(one).clone() } else { format!("{} #{}", name(one), again + 1) };
         all.extend(table(one, Some(&called)));
@@ -168,7 +170,7 @@ fn compare(old: &[Entry], new: &[Entry], missing: &str) -> Vec<Change> {
             changes.extend(order(before, after));
             continue;
         }
-        // A table that came or went is one change.
+        // Report an added or removed table as a single change.
         let in_old = old.iter().any(|e| e.is_of_table(entry));
         let in_new = new.iter().any(|e| e.is_of_table(entry));
         if entry.table.is_some() && in_old != in_new {
@@ -196,7 +198,8 @@ fn compare(old: &[Entry], new: &[Entry], missing: &str) -> Vec<Change> {
     changes
 }
 
-/// Tables that are in both and changed places; for lanes and mappings the first that matches counts.
+/// Reports a change in the relative order of the tables present on both sides. Order matters because the first matching
+/// lane or mapping wins.
 fn order(before: Option<&Entry>, after: Option<&Entry>) -> Option<Change> {
     let (before, after) = (before?, after?);
     let (old, new) = (before.shown.clone()?, after.shown.clone()?);
@@ -208,7 +211,7 @@ fn order(before: Option<&Entry>, after: Option<&Entry>) -> Option<Change> {
     differs.then(|| Change { key: format!("{} {ORDER}", after.section), old, new })
 }
 
-/// What a table sets, on one line.
+/// Formats the non-default keys of a table as a single-line inline table.
 fn whole(entries: &[Entry], of: &Entry) -> Option<String> {
     let own: Vec<&Entry> = entries.iter().filter(|entry| entry.is_of_table(of)).collect();
     if own.is_empty() {
@@ -219,18 +222,26 @@ fn whole(entries: &[Entry], of: &Entry) -> Option<String> {
     Some(format!("{{ {} }}", set.join(", ")))
 }
 
-/// The versions of a document, for a line about it.
+/// Describes a document's version for display, such as "version 12".
 pub fn version(header: &Header) -> String {
     header.version.map_or_else(|| "without a version".to_owned(), |version| format!("version {version}"))
 }
 
-/// What `document` sets, as a policy sees it: one object for each section, one list for `[[lane]]` and the like.
+/// Converts the keys that `document` sets into the JSON input of a Rego policy: an object per section, and an array for
+/// `[[lane]]` and other arrays of tables.
+///
+/// A renamed key appears under both names, whichever the document uses, so that a rule for either name applies.
 pub fn policy_input(document: &Overlaid) -> Json {
     let Overlaid { config, header, sets, .. } = document;
     let mut input = Map::new();
     let mut section = |name: &str, values: Vec<(&str, Json)>| {
         let mut values = object(values);
         values.retain(|key, _| name == Header::NAME || sets.contains(&format!("{name}.{key}")));
+        for (_, old, new) in RENAMED.into_iter().filter(|(of, ..)| *of == name) {
+            if let Some(value) = values.get(new).cloned() {
+                values.insert(old.to_owned(), value);
+            }
+        }
         if !values.is_empty() {
             input.insert(name.to_owned(), Json::Object(values));
         }
@@ -258,7 +269,7 @@ pub fn policy_input(document: &Overlaid) -> Json {
     Json::Object(input)
 }
 
-/// What is not set is left out.
+/// Builds a JSON object, omitting unset keys.
 fn object(values: Vec<(&str, Json)>) -> Map<String, Json> {
     values.into_iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.to_owned(), value)).collect()
 }
@@ -319,7 +330,7 @@ mod tests {
         );
     }
 
-    /// Who reviews a document, and a policy, must not miss a part of it.
+    /// Neither a reviewer nor a policy may miss any part of a document.
     #[test]
     fn every_section_is_compared_and_all_that_documents_may_set_is_seen_by_a_policy() {
         let config = EdgeConfig {

@@ -1,4 +1,4 @@
-//! A file's text as a TOML table that remembers where everything stands; its syntax errors.
+//! Reads a configuration file, parses it into a TOML table with source positions, and reports syntax errors.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -9,37 +9,37 @@ use toml::de::{DeTable, DeValue};
 
 use super::problem::{ConfigErrors, Place, Problem};
 
-/// Largest configuration file. A real one has a few KiB; this bounds what a wrong path can cost.
+/// Maximum size of a configuration file. Real files have a few KiB; the limit protects against a wrong path.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Most syntax errors reported: after the first few the parser only guesses.
+/// Maximum number of syntax errors reported, because later ones usually follow from the first.
 const SYNTAX_ERRORS_MAX: usize = 5;
 
-/// Longest piece of a faulty line that is repeated in the message.
+/// Maximum length of a source line that is quoted in an error message.
 const EXCERPT_MAX: usize = 120;
 
-/// Longest unbroken word that is repeated: longer ones may be tokens.
+/// A source line is not quoted in an error message if it has a word longer than this, which might be a token.
 const WORD_MAX: usize = 40;
 
-/// A configuration's text under the name it was given by, and what was pushed over it.
+/// The text of a configuration file and, optionally, of a pushed document that overlays it.
 #[derive(Clone, Debug)]
 pub(super) struct Document {
     base: Source,
-    /// What lies over it; its places are counted from the end of the base's text.
+    /// The pushed document. Its byte offsets start after the end of the base text.
     pushed: Option<Source>,
 }
 
-/// Why a file gives no document.
+/// The reason a configuration file could not be read.
 struct Unopened {
     text: String,
-    /// See [`ConfigErrors::may_pass`].
+    /// Whether a later attempt may succeed; see [`ConfigErrors::is_transient`].
     may_pass: bool,
 }
 
-/// A text and its name.
+/// TOML text and the file name used for it in error messages.
 #[derive(Clone, Debug)]
 struct Source {
-    /// `None`: there is no file, only defaults.
+    /// `None` if there is no file and only the defaults apply.
     name: Option<String>,
     text: String,
 }
@@ -49,12 +49,12 @@ impl Document {
         Self { base: Source { name: Some(name.to_owned()), text }, pushed: None }
     }
 
-    /// With the text of a pushed document over it.
+    /// Adds the text of a pushed document as an overlay.
     pub(super) fn under(self, name: &str, text: String) -> Self {
         Self { pushed: Some(Source { name: Some(name.to_owned()), text }), ..self }
     }
 
-    /// The file at `path`; without one the empty document, in which every key has its default.
+    /// Reads the file at `path`. Without a path, returns an empty document in which every key has its default.
     pub(super) fn load(path: Option<&Path>) -> Result<Self, ConfigErrors> {
         match path {
             Some(path) => Self::open(path).map_err(|Unopened { text, may_pass }| {
@@ -66,7 +66,7 @@ impl Document {
         }
     }
 
-    /// Reads a file, within bounds.
+    /// Reads a file and checks that it is UTF-8, not empty and at most [`FILE_BYTES_MAX`] long.
     fn open(path: &Path) -> Result<Self, Unopened> {
         let wrong = |text: String| Unopened { text, may_pass: false };
         let mut bytes = Vec::new();
@@ -79,9 +79,10 @@ impl Document {
                 super::units::format_size(FILE_BYTES_MAX)
             )));
         }
-        // With the defaults everybody on this machine is let in, and events go nowhere. /dev/null says that it means them.
+        // Do not fall back to the defaults silently: they admit every local program and deliver no events. /dev/null
+        // selects them on purpose.
         if bytes.is_empty() && path.is_file() {
-            let text = "is empty, as a power cut can leave a file; put it back, or write a comment into it if the defaults are meant";
+            let text = "is empty, possibly after a power cut; restore the file, or add a comment to it if you want the defaults";
             return Err(wrong(text.to_owned()));
         }
         match String::from_utf8(bytes) {
@@ -93,7 +94,7 @@ impl Document {
         }
     }
 
-    /// Where byte `offset` stands.
+    /// Converts a byte offset into a file name, line and column.
     pub(super) fn place(&self, offset: usize) -> Place {
         match (offset.checked_sub(self.pushed_start()), &self.pushed) {
             (Some(offset), Some(pushed)) => pushed.place(offset),
@@ -101,23 +102,24 @@ impl Document {
         }
     }
 
-    /// The base as a whole.
+    /// Returns the location for a problem that concerns the base file as a whole.
     pub(super) fn whole(&self) -> Place {
         self.base.name.clone().map_or(Place::Default, Place::File)
     }
 
-    /// The base's table, or what keeps its text from being TOML.
+    /// Parses the base file, returning its syntax errors on failure.
     pub(super) fn parse(&self) -> Result<DeTable<'_>, Vec<Problem>> {
         self.base.parse()
     }
 
-    /// The pushed table; `None`: nothing was pushed. Its places are those that [`Self::place`] takes.
+    /// Parses the pushed document, if there is one. Its spans are shifted so that [`Self::location`] can resolve them.
     pub(super) fn parse_pushed(&self) -> Result<Option<DeTable<'_>>, Vec<Problem>> {
         let Some(pushed) = &self.pushed else { return Ok(None) };
         pushed.parse().map(|table| Some(moved_table(table, self.pushed_start())))
     }
 
-    /// Just behind the base's end: an error there still belongs to the base.
+    /// Returns the offset at which the pushed text starts. The gap of one byte keeps an error at the end of the base
+    /// file in that file.
     fn pushed_start(&self) -> usize {
         self.base.text.len() + 1
     }
@@ -169,13 +171,13 @@ impl Source {
             .take(SYNTAX_ERRORS_MAX)
             .map(|e| {
                 let span = e.span().unwrap_or_default();
-                let text = format!("is no valid TOML: {}\n{}", reason(e.message(), &span), self.excerpt(&span));
+                let text = format!("is not valid TOML: {}\n{}", reason(e.message(), &span), self.excerpt(&span));
                 Problem { place: self.place(span.start), key: String::new(), text }
             })
             .collect())
     }
 
-    /// The line at `span` with a caret below.
+    /// Formats the source line at `span` with carets under the error, unless it may contain a secret.
     fn excerpt(&self, span: &Range<usize>) -> String {
         let start = span.start.min(self.text.len());
         let before = self.text.get(..start).unwrap_or_default();
@@ -193,17 +195,18 @@ impl Source {
     }
 }
 
-/// The parser's words, or ours where its are misleading or name no way out (toml 1.2.1).
+/// Returns the parser's error message, reworded where it is misleading or lacks a remedy (as of toml 1.2.1).
 fn reason<'m>(message: &'m str, span: &Range<usize>) -> &'m str {
     match message {
         "duplicate key" => "the same key is written twice; keep one of them",
         "string values must be quoted, expected literal string" if span.is_empty() => "the value after = is missing",
-        "string values must be quoted, expected literal string" => "text must stand in quotes",
+        "string values must be quoted, expected literal string" => "strings must be quoted",
         other => other.trim_end_matches(", expected nothing"),
     }
 }
 
-/// A faulty line is repeated on the terminal and in logs, so a token in it must not be.
+/// Returns whether `line` might contain a secret. Such lines are not quoted in errors, which end up in terminals and
+/// logs.
 fn may_hold_a_secret(line: &str) -> bool {
     let lower = line.to_ascii_lowercase();
     let named = ["token", "secret", "password"].iter().any(|word| lower.replace("token_file", "").contains(word));
@@ -211,7 +214,7 @@ fn may_hold_a_secret(line: &str) -> bool {
     named || line.split(|c| !is_word(c)).any(|word| word.len() > WORD_MAX)
 }
 
-/// Why a file cannot be read, and what helps.
+/// Formats the error and remedy for a file that cannot be read.
 fn unreadable(error: &io::Error) -> String {
     let way_out = match error.kind() {
         io::ErrorKind::PermissionDenied => "run this with sudo, or let this user read it",
@@ -242,9 +245,9 @@ mod tests {
         assert_eq!(
             got,
             [
-                "edge.toml:2:9: is no valid TOML: the value after = is missing\n  |\n2 | listen =\n  |         ^",
-                "edge.toml:4:1: is no valid TOML: the same key is written twice; keep one of them\n  |\n4 | max_batch = 2\n  | ^^^^^^^^^",
-                "edge.toml:5:16: is no valid TOML: text must stand in quotes\n  |\n5 | body_timeout = 30s\n  |                ^^^",
+                "edge.toml:2:9: is not valid TOML: the value after = is missing\n  |\n2 | listen =\n  |         ^",
+                "edge.toml:4:1: is not valid TOML: the same key is written twice; keep one of them\n  |\n4 | max_batch = 2\n  | ^^^^^^^^^",
+                "edge.toml:5:16: is not valid TOML: strings must be quoted\n  |\n5 | body_timeout = 30s\n  |                ^^^",
             ]
         );
     }
@@ -274,7 +277,7 @@ mod tests {
         let refused = || Document::open(&path).unwrap_err().text;
         assert!(refused().starts_with("cannot be read: No such file"), "{}", refused());
         std::fs::write(&path, "").unwrap();
-        assert!(refused().starts_with("is empty, as a power cut can leave a file"), "{}", refused());
+        assert!(refused().starts_with("is empty, possibly after a power cut"), "{}", refused());
         std::fs::write(&path, b"a = 1\nb = \"\xff\"").unwrap();
         assert_eq!(refused(), "line 2 is not UTF-8; save the file as UTF-8 text");
         std::fs::write(&path, vec![b' '; (1 << 20) + 1]).unwrap();

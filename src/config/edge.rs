@@ -1,4 +1,4 @@
-//! `edge.toml`: its table of keys, and how it is loaded.
+//! Defines the keys of `edge.toml` and loads the file.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -37,23 +37,24 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
 
-/// Rates and amounts that a link may be limited to.
+/// Valid range of the bandwidth limits, in bytes per second.
 const RATE: Rate = Rate(1000, 10 * GIB);
+/// Valid range of the daily and monthly data limits.
 const QUOTA: Size = Size(MIB, 64 * TIB);
 
-/// What stands in for the node's name until it is known.
+/// Node ID used if neither `node.id` nor a host name is available.
 const NODE_ID_FALLBACK: &str = "edge";
 
-/// Most keys of one kind: a few people, the cloud's, and their successors.
+/// Maximum number of trusted keys per role, enough for a few signers and their replacement keys.
 pub(super) const KEYS_MAX: usize = 16;
 
-/// SHA-256 of "tidegate example key": nobody has a secret key to it.
+/// Example key for the generated files. It is the SHA-256 of "tidegate example key", so nobody knows a matching private
+/// key.
 pub(super) const EXAMPLE_KEYS: &str = "[\"tidegate-pub-ed25519:e8J+esSsJx/0oLQpTErXA3+L1Lzu4vSS2VxRN2bX7OM=\"]";
 
-/// The type pattern of a lane that gets no events: every event has a type.
+/// A type pattern that matches no event, because event types are never empty.
 pub(super) const TAKES_NOTHING: &str = "";
 
-/// The sections of `edge.toml`.
 pub(super) const SECTIONS: [&str; 18] = [
     "node",
     "http",
@@ -75,281 +76,299 @@ pub(super) const SECTIONS: [&str; 18] = [
     "log",
 ];
 
-/// The whole of `edge.toml`.
+/// The complete configuration of a gateway (`edge.toml`).
 #[derive(Clone, Debug, PartialEq)]
 pub struct EdgeConfig {
-    /// `[node]`
     pub node: Node,
-    /// `[http]`
     pub http: Http,
-    /// `[mqtt]`
     pub mqtt: Mqtt,
-    /// `[tls]`
     pub tls: Tls,
-    /// `[identity]`
     pub identity: Identity,
-    /// `[[mapping]]`, in the order written.
+    /// The `[[mapping]]` tables in file order, which is the order in which they are matched.
     pub mappings: Vec<Mapping>,
-    /// `[[bridge]]`
     pub bridges: Vec<Bridge>,
-    /// `[[inference]]`, in the order written.
+    /// The `[[inference]]` tables in file order, which is the order in which they are matched.
     pub inferences: Vec<Inference>,
-    /// `[commands]`
     pub commands: Commands,
-    /// `[state]`
     pub state: State,
-    /// `[outbox]`
     pub outbox: Outbox,
-    /// `[[lane]]`, in the order written; the last one takes what no other lane matches.
+    /// The `[[lane]]` tables in file order. The last lane receives the events that no other lane matches.
     pub lanes: Vec<Lane>,
-    /// `[uplink]`
     pub uplink: Uplink,
-    /// `[downlink]`
     pub downlink: Downlink,
-    /// `[models]`
     pub models: Models,
-    /// `[[model]]`
     pub model: Vec<Model>,
-    /// `[trace]`
     pub trace: Trace,
-    /// `[log]`
     pub log: Log,
 }
 
 section! {
-    /// `[node]`: who this gateway is.
+    /// `[node]`: the gateway's name and data directory.
     "node" => Node {
-        /// Name of the gateway, unique in the tenant: 1 to 64 letters, digits, `-`, `_`. Set it before the first event is
-        /// delivered, and keep it: what waits when it changes arrives as another gateway's.
+        /// Name of the gateway, unique within the Pulsar tenant: 1 to 64 letters, digits, `-` or `_`. Set it before the
+        /// first event is delivered and do not change it. Events that are still buffered at a change arrive under the
+        /// new name.
         id: String = NODE_ID_FALLBACK.into(),
             key(NODE_ID).default_note("the host name up to its first dot").example("\"press-7\"");
-        /// Where everything durable lies.
+        /// Directory for all persistent data, such as the outbox, MQTT sessions, commands and models.
         data_dir: PathBuf = "./tidegate-data".into(), key(FilePath);
-        /// Groups that configuration can be addressed to.
+        /// Groups that this gateway belongs to. Pushed configuration can target a group instead of individual gateways.
         groups: Vec<String> = Vec::new(), key(List(NODE_ID, 64)).example("[\"plant-7\"]");
     }
 }
 
 section! {
-    /// `[http]`: the HTTP way in.
+    /// `[http]`: the HTTP server that accepts events and serves the status page.
     "http" => Http {
-        /// Address and port.
+        /// Address and port for plain HTTP.
         listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 8800)), key(Address);
-        /// Address and port for HTTPS, with the certificate of `[tls]`.
+        /// Address and port for HTTPS. Requires a certificate in `[tls]`.
         tls_listen: Option<SocketAddr> = None, key(OrOff(Address)).default_note("\"off\"").example("\"0.0.0.0:8843\"");
-        /// Most connections at once; further ones wait in the kernel's queue.
+        /// Maximum number of concurrent HTTP connections. Further connections wait in the kernel's listen queue.
         max_connections: usize = 10_240, key(Count(1, 1_000_000));
-        /// Time for a request's head to arrive, and for an idle connection to say something. Who sends at least this often keeps
-        /// its connection.
+        /// Timeout for receiving the headers of a request. It is also the idle timeout: a client keeps its connection
+        /// if it sends a request at least this often.
         header_timeout: Duration = Duration::from_secs(10),
             key(Time(Duration::from_millis(100), Duration::from_secs(3600)));
-        /// Time for a request's body to arrive.
+        /// Timeout for receiving the body of a request.
         body_timeout: Duration = Duration::from_secs(30),
             key(Time(Duration::from_millis(100), Duration::from_secs(3600)));
-        /// Largest body as sent, in bytes.
+        /// Maximum size of a request body as sent, before decompression.
         max_body: u64 = 16 * MIB, key(Size(KIB, GIB));
-        /// Largest body after decompression, in bytes.
+        /// Maximum size of a request body after decompression.
         max_inflated: u64 = 64 * MIB, key(Size(KIB, GIB));
-        /// Most events in one request.
+        /// Maximum number of events in one request.
         max_batch: usize = 10_000, key(Count(1, 1_000_000));
-        /// Bodies held in memory at once, in bytes; more are refused with 503. Several of one sender leave an eighth to others.
+        /// Maximum memory for all request bodies being processed. Requests beyond it are rejected with status 503.
+        /// Concurrent requests from one sender always leave an eighth of it free for others.
         max_memory: u64 = 64 * MIB, key(Size(MIB, 64 * GIB));
-        /// Names of Dapr's pub/sub components that programs may publish to (docs/dapr.md); empty: every name is one.
+        /// Names of the Dapr pub/sub components that programs may publish to. An empty list allows any name. See
+        /// docs/dapr.md.
         dapr_pubsubs: Vec<String> = Vec::new(), key(List(Text(256), 64)).example("[\"pubsub\"]");
     }
 }
 
 section! {
-    /// `[outbox]`: the buffer on disk.
+    /// `[outbox]`: the disk queue that holds events until Pulsar has confirmed them.
     "outbox" => Outbox {
-        /// Most disk space, in bytes, for all lanes together.
+        /// Maximum disk space for all lanes together. Each lane's `on_full` decides what happens when it is used up.
         max_bytes: u64 = 2 * GIB, key(Size(16 * MIB, 64 * TIB));
-        /// When an event counts as accepted: "disk", after fdatasync returned, survives a power cut;
-        /// "os", when the operating system has it, survives kill -9 but not a power cut: after one, up to 200,000 events of each
-        /// lane that took any since its start count as lost, for nobody knows how many were.
+        /// When an event is acknowledged to its sender.
+        /// "disk": after fdatasync has returned. Acknowledged events survive a power cut.
+        /// "os": once the operating system has the data. Events survive kill -9 but not a power cut. Because the real
+        /// loss is then unknown, up to 200,000 events are reported as lost for each lane that received events since
+        /// startup.
         durability: Durability = Durability::Disk,
             key(Choice(&[("disk", Durability::Disk), ("os", Durability::Os)]));
-        /// Largest event (its record on disk), in bytes. Pulsar takes messages of up to 5 MiB; where `maxMessageSize` is smaller there,
-        /// larger events become dead letters.
+        /// Maximum size of one event as stored on disk. Pulsar accepts messages of up to 5 MiB by default. If its
+        /// `maxMessageSize` is lower, events that exceed it become dead letters.
         max_event: u64 = 4 * MIB, key(Size(KIB, 4 * MIB));
-        /// Compress what is written (zstd): readings that resemble each other take a fifth of the disk and less, and wear it less.
-        /// Once this or `key_file` was set, no version of Tidegate that does not know it can open the outbox.
+        /// Compress events on disk with zstd. Similar readings shrink to a fifth or less, which also reduces flash
+        /// wear. Once this key or `key_file` has been used, Tidegate versions without that feature can no longer open
+        /// the outbox.
         compress: bool = false, key(Flag);
-        /// File with the keys that events on disk are encrypted with (ChaCha20-Poly1305): `tidegate keys outbox FILE` makes it and
-        /// adds to it. Without it nobody can read them, so keep a copy somewhere else. docs/operations.md says what it covers.
+        /// File with the keys for encrypting events on disk (ChaCha20-Poly1305). `tidegate keys outbox FILE` creates
+        /// the file or adds a key. Keep a backup: the events cannot be read without it. See docs/operations.md for what
+        /// is encrypted.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/outbox.key\"");
-        /// How long a commit waits for more events after the first. Each commit writes the disk's smallest unit several times over, so
-        /// a second of waiting can save most of a card's wear where events come one by one (docs/sizing.md); each answer to a device
-        /// then takes that much longer.
+        /// How long a commit waits for more events before it writes to disk. Every commit writes several disk blocks,
+        /// so if events arrive one at a time, a wait of one second avoids most of the wear on an SD card.
+        /// Acknowledgments to devices are delayed by the same time. See docs/sizing.md.
         commit_wait: Duration = Duration::ZERO, key(Time(Duration::ZERO, Duration::from_secs(10)));
-        /// How long an event that is sent again with the same subject, source, id and content gets the first answer again.
+        /// How long duplicates are detected. An event with the same subject, source, ID and content as an earlier one
+        /// is not stored again, and gets the same response. "0s" disables deduplication.
         dedup_window: Duration = Duration::from_secs(600), key(Time(Duration::ZERO, Duration::from_secs(86_400)));
-        /// Disk space, in bytes and on top of `max_bytes`, for events that Pulsar refuses for themselves (too large, for
-        /// example): when it is used up the oldest goes. `tidegate outbox dead` lists them and sends them again.
-        dead_letters: u64 = 16 * MIB, key(Size(MIB, 64 * GIB));
+        /// Maximum disk space for dead letters, in addition to `max_bytes`. Dead letters are events that Pulsar will
+        /// never accept, for example because they are too large. The oldest is deleted when the space is used up. Use
+        /// `tidegate outbox dead-letters` to list and retry them.
+        max_dead_letter_bytes: u64 = 16 * MIB, key(Size(MIB, 64 * GIB));
     }
 }
 
-/// When an event counts as accepted.
+/// The point at which an event is acknowledged to its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// After fdatasync returned: survives a power cut.
+    /// After fdatasync has returned. The event survives a power cut.
     Disk,
-    /// When the operating system has it: survives kill -9, not a power cut.
+    /// Once the operating system has the data. The event survives kill -9 but not a power cut.
     Os,
 }
 
-/// What happens when the disk budget is used up.
+/// A lane's behavior when the disk budget is used up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFull {
-    /// New events are refused.
+    /// Reject new events and keep all stored ones.
     #[default]
     Refuse,
-    /// The oldest events go.
+    /// Evict the oldest events.
     DropOldest,
-    /// Old events go one by one, some of each device.
+    /// Evict every second old event of each device.
     Thin,
 }
 
 section! {
-    /// `[[lane]]`: a stream of events with its own sequence and topic. An event goes into the first
-    /// lane that matches its type; the last lane has no types and takes what is left.
+    /// `[[lane]]`: an ordered queue of events with its own sequence numbers, Pulsar topic and limits. Each event goes
+    /// to the first lane that matches its type. The last lane must have no `types` and receives all remaining events.
     "lane" => Lane {
-        /// 1 to 32 lower-case letters, digits, `-`.
+        /// Name of the lane, also used in its Pulsar topic: 1 to 32 lower-case letters, digits or `-`.
         name: String = "telemetry".into(), key(LANE_NAME).required();
-        /// Event types this lane takes; `*` matches any run of characters. Empty: everything that is left.
+        /// Event types that go to this lane. `*` matches any sequence of characters. An empty list matches all
+        /// remaining events.
         types: Vec<String> = Vec::new(), key(List(TypePattern, 256)).example("[\"*.alarm\"]");
-        /// MQTT topics whose messages this lane takes, whatever their type. A lane with `mqtt` and without `types`
-        /// takes nothing else.
+        /// MQTT topic filters whose messages go to this lane regardless of their type. A lane with `mqtt` but no
+        /// `types` receives only these messages.
         mqtt: Vec<String> = Vec::new(), key(List(TopicFilter, 256)).example("[\"+/alarm\"]");
-        /// What happens when the disk budget is used up. "refuse": new events are refused (503), and nothing that was accepted
-        /// is given up. "drop-oldest": the oldest events go. "thin": of the older half every second event of each device goes,
-        /// then every second of what is left, so that a long outage costs detail before it costs days. Both begin with the devices that
-        /// hold most. What goes is counted, and the cloud is told.
+        /// Behavior when the disk budget is used up.
+        /// "refuse": reject new events (HTTP 503) and keep all accepted ones.
+        /// "drop-oldest": evict the oldest events.
+        /// "thin": evict every second event of each device from the older half, repeatedly, so that a long outage
+        /// reduces resolution before it leaves gaps.
+        /// Eviction starts with the devices that use the most space. Evicted events are counted and reported to the
+        /// cloud.
         on_full: OnFull = OnFull::Refuse,
             key(Choice(&[("refuse", OnFull::Refuse), ("drop-oldest", OnFull::DropOldest), ("thin", OnFull::Thin)]));
-        /// 1 matters most. New events of lanes with lower numbers go to Pulsar first (docs/link.md); 1 is not held back by the
-        /// link's `max_per_day`, `max_per_month` and `quiet_hours`. When lanes share a disk budget that is used up, those with higher
-        /// numbers give up events first, as far as their `on_full` lets them.
+        /// Priority of the lane, where 1 is the highest. New events of higher-priority lanes are sent to Pulsar first,
+        /// and priority 1 is exempt from the uplink's `max_per_day`, `max_per_month` and `quiet_hours`. When the shared
+        /// disk budget is used up, lower-priority lanes are evicted first if their `on_full` allows it. See
+        /// docs/link.md.
         priority: u32 = 5, key(Count(1, 9));
-        /// Its part of the link beside lanes of the same priority, and of the backlogs' share.
+        /// Relative share of the bandwidth among lanes of the same priority, and among lanes that are sending a
+        /// backlog.
         weight: u32 = 1, key(Count(1, 100));
-        /// Most bytes a second, within `uplink.max_rate`.
+        /// Bandwidth limit for this lane. `uplink.max_rate` also applies.
         max_rate: Option<u64> = None, key(Optional(RATE)).example("\"64kbit/s\"");
-        /// Most bytes on the link in a day, within `uplink.max_per_day`.
+        /// Maximum data volume of this lane per day. `uplink.max_per_day` also applies.
         max_per_day: Option<u64> = None, key(Optional(QUOTA)).example("\"20MB\"");
-        /// Most bytes on the link in a month, within `uplink.max_per_month`.
+        /// Maximum data volume of this lane per calendar month. `uplink.max_per_month` also applies.
         max_per_month: Option<u64> = None, key(Optional(QUOTA)).example("\"500MB\"");
-        /// When nothing of this lane is sent, besides `uplink.quiet_hours`.
+        /// Local times of day during which this lane sends nothing, in addition to `uplink.quiet_hours`.
         quiet_hours: Vec<Hours> = Vec::new(), key(List(HoursOfDay, 8)).example("[\"06:00-18:00\"]");
-        /// Most disk space of this lane, in bytes, within `outbox.max_bytes`; `on_full` holds for it too. Less than 24MiB counts as
-        /// that, for events lie in files of 8 MiB; these are smaller where `outbox.max_bytes` is below 64 MiB for each lane.
+        /// Maximum disk space for this lane, within `outbox.max_bytes`. `on_full` applies when it is reached. Values
+        /// below 24MiB count as 24MiB, because events are stored in segments of 8 MiB. Segments are smaller if
+        /// `outbox.max_bytes` is less than 64 MiB per lane.
         max_bytes: Option<u64> = None, key(Optional(Size(8 * MIB, 64 * TIB))).example("\"256MiB\"");
     }
 }
 
 section! {
-    /// `[uplink]`: the way to Pulsar.
+    /// `[uplink]`: the connection that delivers events to Pulsar.
     "uplink" => Uplink {
-        /// Service URLs (`pulsar://` or `pulsar+ssl://`) of one cluster, tried in turn. Empty: only buffer.
+        /// Service URLs of the Pulsar cluster (`pulsar://` or `pulsar+ssl://`), tried in turn. If the list is empty,
+        /// events are only buffered on disk.
         pulsar: Vec<String> = Vec::new(), key(List(ServiceUrl, 16)).example("[\"pulsar://127.0.0.1:6650\"]");
-        /// Pulsar tenant.
+        /// Pulsar tenant that events are delivered to. Must match `pulsar.tenant` in cloud.toml.
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
-        /// Name of the cluster; part of the producer's name, so it must not change while events wait.
+        /// Name of the Pulsar cluster. It is part of the producer name, so do not change it while events are waiting
+        /// for delivery.
         cluster: String = "standalone".into(), key(PULSAR_NAME);
-        /// Further clusters with the same tenant, topics and credentials, each item a name and a service URL; those of one name are
-        /// one cluster. Events and the control link go to the next one when nothing has arrived for `fail_over_after`
-        /// (docs/link.md).
+        /// Standby clusters for failover, in order of preference. Each item is a cluster name, a space and a service
+        /// URL; repeat a name to give a cluster several URLs. All clusters must have the same tenant, topics and
+        /// credentials. Events and the control link move to the next cluster after `fail_over_after`. See docs/link.md.
         standby: Vec<Standby> = Vec::new(), key(List(StandbyUrl, 32)).example("[\"west pulsar+ssl://west.example:6651\"]");
-        /// How long a cluster may take nothing before the next one is used.
+        /// How long the current cluster may fail to accept events before the gateway switches to the next standby
+        /// cluster.
         fail_over_after: Duration = Duration::from_secs(600),
             key(Time(Duration::from_secs(1), Duration::from_secs(7 * 86_400)));
-        /// How long a cluster that stands before the one in use must answer before it is used again.
+        /// How long a more preferred cluster must be reachable again before the gateway switches back to it.
         fail_back_after: Duration = Duration::from_secs(600),
             key(Time(Duration::from_secs(1), Duration::from_secs(7 * 86_400)));
-        /// With `standby`: what a cluster has confirmed so shortly before events go to another one is sent there as well. It may have died
-        /// before its consumers, or the other cluster, had it. Takes up to 64 MiB of the outbox for each lane.
-        repeat_last: Duration = Duration::from_secs(60), key(Time(Duration::ZERO, Duration::from_secs(3600)));
-        /// Token, if the broker wants one. Prefer `token_file`.
+        /// After a failover, events that the previous cluster confirmed within this time are sent again, because it may
+        /// have failed before they were consumed or replicated. Only used with `standby`. Takes up to 64 MiB of outbox
+        /// space per lane.
+        failover_resend: Duration = Duration::from_secs(60),
+            key(Time(Duration::ZERO, Duration::from_secs(3600)));
+        /// Authentication token for Pulsar. Prefer `token_file`, which keeps the secret out of this file.
         token: Option<Secret> = None, key(Optional(SecretText)).example("\"…\"");
-        /// File with the token; read at every connect.
+        /// File that contains the authentication token for Pulsar. It is reread for every connection, so the token can
+        /// be rotated without a restart.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/token\"");
-        /// PEM file with the authorities to trust for `pulsar+ssl://`, instead of the public ones.
+        /// PEM file with the CA certificates used to verify `pulsar+ssl://` brokers. If not set, the public CAs are
+        /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
-        /// PEM file with a certificate to show to the broker, followed by those between it and its authority. Without a token the name in it
-        /// is the gateway's role. Read at every connect.
+        /// PEM file with the gateway's TLS client certificate, followed by any intermediate certificates. If no token
+        /// is set, the name in the certificate is the gateway's role in Pulsar. The file is reread for every
+        /// connection.
         certificate_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/gateway.pem\"");
-        /// PEM file with its key.
+        /// PEM file with the private key for `certificate_file`.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/gateway.key\"");
-        /// Most events in a batch.
+        /// Maximum number of events in one Pulsar batch.
         batch_events: usize = 1000, key(Count(1, 100_000));
-        /// Most bytes in a batch before compression.
+        /// Maximum size of one Pulsar batch before compression.
         batch_bytes: u64 = 128 * KIB, key(Size(KIB, 4 * MIB));
-        /// Most bytes sent and not yet confirmed, per lane. A larger event is sent when nothing else waits for confirmation.
+        /// Maximum amount of data per lane that is sent but not yet confirmed. A larger event is sent once nothing else
+        /// is in flight.
         window: u64 = 4 * MIB, key(Size(64 * KIB, GIB));
-        /// Part of the link, in percent, that events from a backlog have at least while new ones go first.
+        /// Minimum percentage of the bandwidth for the backlog. New events are sent first and may use the rest.
         backlog_share: u32 = 30, key(Count(5, 90));
-        /// Most bytes a second on the link: all lanes, both ways, TLS included. Can be changed while events flow, like the next three.
+        /// Bandwidth limit for all lanes together, counting both directions and TLS overhead. This limit and the next
+        /// three can be changed without interrupting delivery.
         max_rate: Option<u64> = None, key(Optional(RATE)).example("\"1Mbit/s\"");
-        /// Most bytes on the link in a day. Lanes with `priority = 1` are counted and go on.
+        /// Maximum data volume per day. Lanes with `priority = 1` count toward the limit but keep sending when it is
+        /// reached.
         max_per_day: Option<u64> = None, key(Optional(QUOTA)).example("\"100MB\"");
-        /// Most bytes on the link in a calendar month; the same.
+        /// Maximum data volume per calendar month. Lanes with `priority = 1` count toward the limit but keep sending
+        /// when it is reached.
         max_per_month: Option<u64> = None, key(Optional(QUOTA)).example("\"2GB\"");
-        /// When nothing is sent, by the gateway's time zone; the same.
+        /// Times of day, in the gateway's time zone, during which only lanes with `priority = 1` send.
         quiet_hours: Vec<Hours> = Vec::new(), key(List(HoursOfDay, 8)).example("[\"06:00-18:00\"]");
-        /// Compression of batches; every Pulsar client reads them. "zstd" makes readings nine times smaller, "lz4" five times with
-        /// two thirds of the processor time (docs/link.md).
+        /// Compression of Pulsar batches. Every Pulsar client can read all choices. "zstd" shrinks typical readings to
+        /// a ninth; "lz4" shrinks them to a fifth and needs a third less CPU time. See docs/link.md.
         compression: Compression = Compression::Zstd,
             key(Choice(&[("none", Compression::None), ("lz4", Compression::Lz4), ("zstd", Compression::Zstd)]));
-        /// Time to connect, including TLS.
+        /// Timeout for connecting to a broker, including the TLS handshake.
         connect_timeout: Duration = Duration::from_secs(10),
             key(Time(Duration::from_millis(100), Duration::from_secs(300)));
-        /// Time for the broker to confirm a batch before the connection is given up.
+        /// How long to wait for the broker to confirm a batch. After that, the gateway closes the connection and
+        /// reconnects.
         receipt_timeout: Duration = Duration::from_secs(30),
             key(Time(Duration::from_secs(1), Duration::from_secs(600)));
-        /// Longest wait between two attempts to connect. While a cluster answers and refuses, it grows to 10s.
+        /// Maximum delay between connection attempts. If the cluster is reachable but rejects the gateway, the delay
+        /// grows to 10s.
         retry_max: Duration = Duration::from_millis(800),
             key(Time(Duration::from_millis(10), Duration::from_secs(3600)));
     }
 }
 
 section! {
-    /// `[downlink]`: whom this gateway takes configuration from, and how it is tried. `tidegate config verify` checks a
-    /// signed file by it. Without keys nothing is taken.
+    /// `[downlink]`: the signing keys that this gateway trusts for pushed configuration, and how a new configuration is
+    /// tested before it is kept. Without keys, all pushed configuration is rejected. `tidegate config verify` checks a
+    /// signed file against these keys.
     "downlink" => Downlink {
-        /// Public keys that sign keyrings: documents that add and revoke the other keys without a visit.
-        roots: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that sign configuration documents. Their secret keys belong on an operator's machine.
-        artefact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that sign assignments: which document which gateway runs. Their secret keys are the cloud's.
+        /// Public keys that may sign keyrings. A keyring adds or revokes the other keys remotely.
+        root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
+        /// Public keys that may sign configuration documents. Keep their private keys on an operator's machine, not in
+        /// the cloud.
+        artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
+        /// Public keys that may sign assignments, which tell a gateway which document to run. The cloud holds their
+        /// private keys (`control.controller_key`).
         controller_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Ids of keys that are no longer trusted, whoever says otherwise.
+        /// IDs of signing keys that are never trusted, even if a keyring lists them.
         revoked: Vec<String> = Vec::new(), key(List(RevokedId, 256)).example("[\"0123456789abcdef\"]");
-        /// How long a pushed configuration has to prove itself: to reach Pulsar, and to get an event acknowledged. Else it is
-        /// undone.
-        confirm: Duration = Duration::from_secs(85), key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
-        /// While a pushed document runs: how long the control link may be without a connection before the settings of the
-        /// document before, and then this file's, are tried for the time `confirm`; in vain, again after twice the time, at
-        /// most a day. Where this gateway's assignment is found it goes on with those.
+        /// Time limit for the trial of a pushed configuration. The configuration is reverted unless the gateway
+        /// connects to Pulsar and gets an event confirmed within this time.
+        trial_timeout: Duration = Duration::from_secs(85),
+            key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
+        /// How long the control link may be down under a pushed configuration before the gateway tries older Pulsar
+        /// settings: those of the previous document, then those of this file, each for `trial_timeout`. If that fails,
+        /// the wait doubles, up to one day. The control link keeps the settings with which it finds the gateway's
+        /// assignment.
         lost_after: Duration = Duration::from_secs(3600), key(Time(Duration::from_secs(5), Duration::from_secs(86_400)));
-        /// Program and arguments that must also succeed (exit code 0) before a pushed configuration is kept. Run as it
-        /// stands here, without a shell; again every 5 s while it fails.
+        /// Program and arguments of a health check that must exit with code 0 before a pushed configuration is kept.
+        /// The program needs an absolute path and runs without a shell. It is retried every 5 s while it fails.
         health_command: Vec<String> = Vec::new(),
             key(List(Text(4096), 64)).example("[\"/usr/local/bin/plant-check\", \"--quick\"]");
-        /// Time for that program; after it, it and what it has started are killed, and it counts as failed.
+        /// Timeout for one run of `health_command`. The program and its child processes are then killed, and the run
+        /// counts as failed.
         health_timeout: Duration = Duration::from_secs(20),
             key(Time(Duration::from_millis(100), Duration::from_secs(600)));
     }
 }
 
-/// Compression of batches on the way to Pulsar.
+/// Compression algorithm for batches sent to Pulsar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// As they are.
     None,
-    /// LZ4.
     Lz4,
-    /// Zstandard.
     Zstd,
 }
 
@@ -379,12 +398,13 @@ impl Default for EdgeConfig {
 }
 
 impl EdgeConfig {
-    /// Reads `path` (without one: the defaults) and what `env` overrides.
+    /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
     pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         Self::read(&Document::load(path)?, env)
     }
 
-    /// Reads `path` with `document` over it: the same rules, and the document cannot set what is the gateway's own.
+    /// Loads `path` and overlays the pushed `document`. The result is validated like a local file, and the document may
+    /// not set local-only keys.
     pub fn load_with(path: Option<&Path>, document: Pushed<'_>, env: &Env) -> Result<Overlaid, ConfigErrors> {
         overlay::read(Document::load(path)?, document, env, CheckedOn::Gateway)
     }
@@ -426,7 +446,7 @@ impl EdgeConfig {
         let first = reader.problems_so_far();
         edge_rules::check(&config, reader);
         if !reader.files_are_here() {
-            // Lanes and bridges come as a whole, the rest key by key.
+            // A document replaces arrays of tables as a whole, so their errors do not depend on the local file.
             reader.unless_the_gateway_says_otherwise(first, |reader, problem| match problem.key.split_once('.') {
                 Some((Lane::NAME | Bridge::NAME | Inference::NAME, _)) => false,
                 Some((Mapping::NAME, "lane")) => !reader.is_there::<Lane>(),
@@ -437,7 +457,7 @@ impl EdgeConfig {
         config
     }
 
-    /// What differs from the defaults, one line each. Secrets are hidden.
+    /// Returns one line for each setting that differs from its default. Secrets are hidden.
     pub fn effective(&self) -> Vec<String> {
         let default = Self::default();
         let mut lines = changes(&self.node, &default.node);
@@ -459,7 +479,7 @@ impl EdgeConfig {
             let topics = lane.mqtt.iter().map(|t| format!("MQTT {t}"));
             let full = match lane.on_full {
                 OnFull::Refuse => "",
-                OnFull::DropOldest => "; when full the oldest events go",
+                OnFull::DropOldest => "; when full the oldest events are evicted",
                 OnFull::Thin => "; when full old events are thinned out",
             };
             match types.chain(topics).collect::<Vec<_>>().join(", ") {
@@ -481,7 +501,7 @@ fn read_lanes(reader: &mut Reader<'_>) -> Vec<Lane> {
     let lanes = reader.tables(Lane::NAME, |fields| {
         let mut lane = Lane::read(fields);
         if fields.has("mqtt") && !fields.has("types") {
-            // Without types it would take everything.
+            // An empty `types` list would match every event.
             lane.types = vec![TAKES_NOTHING.to_owned()];
         }
         Some(lane)
@@ -489,7 +509,7 @@ fn read_lanes(reader: &mut Reader<'_>) -> Vec<Lane> {
     lanes.filter(|lanes| !lanes.is_empty()).unwrap_or_else(|| EdgeConfig::default().lanes)
 }
 
-/// All environment variables of `edge.toml`.
+/// Returns the names of all environment variables that override keys of `edge.toml`.
 pub(super) fn variables() -> Vec<String> {
     use super::table::variables_of;
     [

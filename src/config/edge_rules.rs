@@ -1,4 +1,4 @@
-//! What must hold between the keys of `edge.toml`.
+//! Validation rules that involve several keys of `edge.toml`.
 
 use super::device_rules;
 use super::edge::{Downlink, EdgeConfig, Http, Lane, Mqtt, Node, Outbox, TAKES_NOTHING, Uplink};
@@ -8,11 +8,11 @@ use super::reader::{KeyPath, Reader};
 use super::rules::{Credentials, PULSAR_SCHEMES, names_differ};
 use super::units::format_size;
 
-/// Host names that whole series of gateways have: they tell none from the other.
+/// Default host names shared by many machines, which are unsuitable as a node ID.
 const COMMON_HOST_NAMES: [&str; 9] =
     ["localhost", "raspberrypi", "debian", "ubuntu", "buildroot", "openwrt", "armbian", "beaglebone", "none"];
 
-/// Without `node.id` the node is named after its host.
+/// Sets `node.id` from the host name if it is not configured, and warns if that name is unlikely to be unique.
 pub(super) fn name_the_node(node: &mut Node, reader: &mut Reader<'_>, env: &Env) {
     let key = KeyPath::of::<Node>("id");
     if reader.is_set(key) {
@@ -28,7 +28,7 @@ pub(super) fn name_the_node(node: &mut Node, reader: &mut Reader<'_>, env: &Env)
     }
 }
 
-/// Checks `config` as a whole.
+/// Runs all cross-key checks and records the problems in `reader`.
 pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
     device_rules::check(config, reader);
     lanes(&config.lanes, reader);
@@ -41,7 +41,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
     super::trace::check(config, reader);
 }
 
-/// A lane that gets nothing, or an event that gets no lane, is a mistake.
+/// Checks that every lane can receive events and that every event type has a lane.
 fn lanes(lanes: &[Lane], reader: &mut Reader<'_>) {
     if reader.is_wrong_in::<Lane>() {
         return;
@@ -55,23 +55,23 @@ fn lanes(lanes: &[Lane], reader: &mut Reader<'_>) {
         let key = KeyPath::in_table::<Lane>(index, if lane.types.is_empty() { "name" } else { "types" });
         if taken.len() == patterns(lane).len() {
             let text = format!(
-                "can never match: the earlier lane {:?} takes {}; move this [[lane]] before that one",
+                "can never match: the earlier lane {:?} matches {}; move this [[lane]] before that one",
                 taken[0].1,
-                if taken.iter().all(|(_, taker)| *taker == taken[0].1) { "all of it" } else { "it, with others" }
+                if taken.iter().all(|(_, taker)| *taker == taken[0].1) { "all of its events" } else { "its events, together with other lanes" }
             );
             reader.wrong(key, text);
         } else if let Some((pattern, taker)) = taken.first() {
-            reader.warn(key, format!("{pattern:?} can never match: the earlier lane {taker:?} takes all of it"));
+            reader.warn(key, format!("{pattern:?} can never match: the earlier lane {taker:?} matches all of its events"));
         }
     }
     let last = lanes.len().saturating_sub(1);
     if !lanes.iter().any(|lane| patterns(lane).iter().any(|pattern| covers(pattern, "*"))) {
-        let text = "no lane takes what the others leave; add a last [[lane]] with a name and without types";
+        let text = "no lane receives the remaining event types; add a last [[lane]] with a name and without types";
         reader.wrong(KeyPath::in_table::<Lane>(last, "types"), text);
     }
 }
 
-/// The lane that takes every type that `pattern` matches.
+/// Returns the first of `lanes` that matches every event type that `pattern` matches.
 fn taker<'l>(lanes: &'l [Lane], pattern: &str) -> Option<&'l str> {
     let lane = lanes.iter().find(|lane| patterns(lane).iter().any(|wider| covers(wider, pattern)))?;
     Some(&lane.name)
@@ -81,12 +81,14 @@ fn patterns(lane: &Lane) -> Vec<&str> {
     if lane.types.is_empty() { vec!["*"] } else { lane.types.iter().map(String::as_str).collect() }
 }
 
-/// Whether `wider` matches every type that `narrower` matches: then, and only then, `wider` matches
-/// `narrower` itself with its `*` taken for a letter that only another `*` can stand for.
+/// Returns whether `wider` matches every event type that `narrower` matches.
+///
+/// This holds exactly if `wider` matches the text of `narrower`, where a `*` in that text can only be matched by
+/// another `*`.
 fn covers(wider: &str, narrower: &str) -> bool {
     let (pattern, text): (Vec<char>, Vec<char>) = (wider.chars().collect(), narrower.chars().collect());
     let (mut p, mut t) = (0, 0);
-    // Where to go on after a mismatch: just after the last star, one more letter swallowed.
+    // Backtracking point: after a mismatch, resume behind the last `*` and let it consume one more character.
     let mut retry: Option<(usize, usize)> = None;
     while t < text.len() {
         if pattern.get(p) == Some(&'*') {
@@ -106,7 +108,7 @@ fn covers(wider: &str, narrower: &str) -> bool {
     pattern[p..].iter().all(|c| *c == '*')
 }
 
-/// Limits that make each other useless.
+/// Reports size limits that contradict each other.
 fn limits(config: &EdgeConfig, reader: &mut Reader<'_>) {
     let (http, uplink) = (&config.http, &config.uplink);
     let body = (KeyPath::of::<Http>("max_body"), http.max_body);
@@ -115,35 +117,35 @@ fn limits(config: &EdgeConfig, reader: &mut Reader<'_>) {
     let window = (KeyPath::of::<Uplink>("window"), uplink.window);
     let batch = (KeyPath::of::<Uplink>("batch_bytes"), uplink.batch_bytes);
     let mut broken = vec![
-        (body, inflated, "such a body could not be taken even uncompressed"),
-        (body, memory, "such a body could never be taken"),
+        (body, inflated, "such a body would be rejected even if uncompressed"),
+        (body, memory, "such a body would never fit into memory"),
         (batch, window, "such a batch could never be sent"),
     ];
     broken.retain(|(small, large, _)| small.1 > large.1 && !reader.is_wrong(small.0) && !reader.is_wrong(large.0));
     for (small, large, why) in broken {
-        // Point at the one that was written.
+        // Report the error at the key that the operator actually set.
         let (written, other, is, make) = if reader.is_set(large.0) {
-            (large, small, "less", "make this larger")
+            (large, small, "less", "increase this value")
         } else {
-            (small, large, "more", "make this smaller")
+            (small, large, "more", "decrease this value")
         };
         let (given, limit) = (format_size(written.1), format_size(other.1));
-        reader.wrong(written.0, format!("{given} is {is} than {} ({limit}): {why}; {make} or change that", other.0));
+        reader.wrong(written.0, format!("{given} is {is} than {} ({limit}): {why}; {make} or change the other key", other.0));
     }
 }
 
-/// What MQTT takes, the outbox should be able to keep.
+/// Warns about outbox settings that weaken delivery of MQTT messages.
 fn mqtt(config: &EdgeConfig, reader: &mut Reader<'_>) {
     let (mqtt, outbox) = (&config.mqtt, &config.outbox);
     if mqtt.max_packet > outbox.max_event {
         let (packet, event) = (format_size(mqtt.max_packet), format_size(outbox.max_event));
         let text = format!(
-            "{packet} is more than outbox.max_event ({event}): larger messages reach local subscribers and never the cloud"
+            "{packet} is more than outbox.max_event ({event}): larger messages reach local subscribers but not the cloud"
         );
         reader.warn(KeyPath::of::<Mqtt>("max_packet"), text);
     }
     if outbox.dedup_window.is_zero() {
-        let text = "0: an MQTT message with QoS 2 that comes again after a crash may be stored twice";
+        let text = "is 0, so a QoS 2 message that is resent after a crash may be stored twice";
         reader.warn(KeyPath::of::<Outbox>("dedup_window"), text.to_owned());
     }
 }
@@ -175,7 +177,8 @@ fn uplink(uplink: &Uplink, reader: &mut Reader<'_>) {
     standby(uplink, reader);
 }
 
-/// What is stored where is known by the cluster's name: an address must not have two.
+/// Checks the standby clusters. Delivery progress is tracked by cluster name, so an address must belong to only one
+/// name.
 fn standby(uplink: &Uplink, reader: &mut Reader<'_>) {
     if !uplink.standby.is_empty() && uplink.pulsar.is_empty() {
         let text = "has no effect without uplink.pulsar; name the first cluster's address there".to_owned();
@@ -194,26 +197,26 @@ fn standby(uplink: &Uplink, reader: &mut Reader<'_>) {
     let both = urls()
         .find_map(|(name, url)| urls().find(|(other, same)| *same == url && *other != name).map(|o| (url, name, o.0)));
     if let Some((url, one, other)) = both {
-        wrong(format!("{url} is an address of {one} and of {other}; a cluster has one name"));
+        wrong(format!("{url} is an address of {one} and of {other}; list each address under only one cluster name"));
     }
 }
 
-/// The cloud must not be able to write what it assigns.
+/// Checks the health command, and warns if the cloud's controller key could also sign the documents that it assigns.
 fn downlink(downlink: &Downlink, reader: &mut Reader<'_>) {
-    let both = downlink.controller_keys.iter().find(|key| downlink.artefact_keys.contains(key));
+    let both = downlink.controller_keys.iter().find(|key| downlink.artifact_keys.contains(key));
     if let Some(key) = both {
         let text = format!(
-            "{key} is in artefact_keys as well: whoever holds it can write configuration and assign it; have one key for each"
+            "{key} is also in artifact_keys, so its holder can both sign and assign configuration; use a separate key for each role"
         );
         reader.warn(KeyPath::of::<Downlink>("controller_keys"), text);
     }
     let Some(program) = downlink.health_command.first() else { return };
     if !program.starts_with('/') {
-        let text = format!("{program:?} is looked for nowhere; write the program's whole path, from /");
+        let text = format!("{program:?} is not an absolute path; write the program's full path, starting with /");
         reader.wrong(KeyPath::of::<Downlink>("health_command"), text);
     }
-    if downlink.health_timeout >= downlink.confirm {
-        let text = "is not shorter than confirm, within which the program must have succeeded; make it shorter";
+    if downlink.health_timeout >= downlink.trial_timeout {
+        let text = "is not shorter than trial_timeout, within which the health command must succeed; make it shorter";
         reader.wrong(KeyPath::of::<Downlink>("health_timeout"), text);
     }
 }
@@ -237,7 +240,7 @@ mod tests {
     }
 
     proptest! {
-        /// What a covered pattern matches, the covering one matches.
+        /// A pattern matches everything that the patterns it covers match.
         #[test]
         fn covering_is_sound(wider in "[ab*]{0,6}", narrower in "[ab*]{0,6}", fill in "[ab]{0,2}") {
             if covers(&wider, &narrower) {

@@ -1,4 +1,4 @@
-//! The environment as a value that is handed in, so that a test can set it.
+//! An injectable snapshot of the environment, so that tests can control it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -7,10 +7,10 @@ use std::{fmt, io};
 
 use tidegate_common::sys::machine;
 
-/// Prefix of all variables that are ours.
+/// Prefix of all Tidegate environment variables.
 pub const PREFIX: &str = "TIDEGATE_";
 
-/// Variables that belong to the command line, the build and the scripts, not to the configuration.
+/// Variables used by the CLI, the build and scripts, which do not correspond to configuration keys.
 const NOT_CONFIGURATION: [&str; 11] = [
     "TIDEGATE_CLOUD",
     "TIDEGATE_CLOUD_CA_FILE",
@@ -25,10 +25,10 @@ const NOT_CONFIGURATION: [&str; 11] = [
     "TIDEGATE_PULSAR_SH",    // tests that start a broker
 ];
 
-/// Variables with these prefixes are for tests and benches, and never looked at here.
+/// Prefixes of variables for tests and benchmarks, which the configuration ignores.
 const NOT_OURS: [&str; 2] = ["TIDEGATE_TEST_", "TIDEGATE_BENCH_"];
 
-/// The variables named `TIDEGATE_…` and the host's name.
+/// The `TIDEGATE_…` environment variables and the host name.
 #[derive(Clone, Default)]
 pub struct Env {
     variables: BTreeMap<String, OsString>,
@@ -36,12 +36,11 @@ pub struct Env {
 }
 
 impl Env {
-    /// No variables and no host name.
     pub fn empty() -> Self {
         Self::default()
     }
 
-    /// This process's variables and this machine's name.
+    /// Captures the variables of the current process and the machine's host name.
     pub fn of_process() -> Self {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
@@ -50,21 +49,21 @@ impl Env {
         Self { variables, host_name: machine::name() }
     }
 
-    /// These variables and no host name.
+    /// Creates an environment with the given variables and no host name.
     pub fn of<N: Into<String>, V: Into<OsString>>(variables: impl IntoIterator<Item = (N, V)>) -> Self {
         let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
         Self { variables, host_name: None }
     }
 
-    /// The same on a host called `name`.
+    /// Sets the host name, from which the default `node.id` is derived.
     #[must_use]
     pub fn on_host(mut self, name: &str) -> Self {
         self.host_name = Some(name.to_owned());
         self
     }
 
-    /// Adds what a file of variables sets, as systemd reads it (`NAME=VALUE` lines), as far as it is ours and not set already.
-    /// `false`: there is no such file.
+    /// Adds the `TIDEGATE_…` variables from a systemd environment file (`NAME=VALUE` lines), without overriding
+    /// existing ones. Returns `false` if the file does not exist.
     fn add_file(&mut self, path: &Path) -> io::Result<bool> {
         let text = match std::fs::read_to_string(path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -79,28 +78,28 @@ impl Env {
         Ok(true)
     }
 
-    /// Adds what the service of this configuration file has besides: `edge.env` stands beside `edge.toml`.
-    /// That file, if it is there; `Err` names it and the reason.
+    /// Adds the variables from the service's environment file, such as `edge.env` next to `edge.toml`. Returns that
+    /// file's path if it exists.
     pub fn add_service_of(&mut self, config: &Path) -> Result<Option<PathBuf>, String> {
         let file = config.with_extension("env");
         let there = self.add_file(&file).map_err(|e| format!("{} cannot be read: {e}", file.display()))?;
         Ok(there.then_some(file))
     }
 
-    /// What must not be seen, by the names of the variables.
+    /// Returns the values of the variables whose names mark them as secrets, for redaction.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let is_secret = |name: &str| ["_TOKEN", "_PASSWORD", "_SECRET"].iter().any(|end| name.ends_with(end));
         self.variables.iter().filter(move |(name, _)| is_secret(name)).filter_map(|(_, value)| value.to_str())
     }
 
-    /// The value of `name`. An empty one counts as not set: that is what `${TOKEN:-}` in a compose
-    /// file gives. `Err`: it is not UTF-8.
+    /// Returns the value of `name`, or an error if it is not UTF-8. An empty value counts as unset, because
+    /// `${TOKEN:-}` in a Compose file produces one.
     pub(super) fn get(&self, name: &str) -> Option<Result<&str, &'static str>> {
         let value = self.variables.get(name).filter(|value| !value.is_empty())?;
         Some(value.to_str().ok_or("is not UTF-8; set it to plain text"))
     }
 
-    /// Names of all variables that could be meant for the configuration.
+    /// Returns the names of the variables that may be intended as configuration overrides.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.variables
             .keys()
@@ -108,7 +107,7 @@ impl Env {
             .filter(|name| !NOT_CONFIGURATION.contains(name) && !NOT_OURS.iter().any(|prefix| name.starts_with(prefix)))
     }
 
-    /// The host's name, first label, with everything but letters, digits, `-` and `_` replaced by `-`.
+    /// Derives a node ID from the first label of the host name, replacing invalid characters with `-`.
     pub(super) fn node_id(&self) -> Option<String> {
         let label = self.host_name.as_deref()?.trim().split('.').next()?;
         let id: String = label
@@ -120,7 +119,7 @@ impl Env {
     }
 }
 
-/// Names only: a value may be a token.
+/// Prints only the variable names, because a value may be a token.
 impl fmt::Debug for Env {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Env")

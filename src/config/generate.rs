@@ -1,7 +1,6 @@
-//! Writes `config/edge.toml` and `config/cloud.toml` from the tables of keys: every key, explained.
+//! Generates the annotated `config/edge.toml` and `config/cloud.toml` from the key tables.
 //!
-//! A unit test compares the files with what is written here;
-//! `TIDEGATE_REWRITE_CONFIG=1 cargo test --lib config` rewrites them.
+//! A unit test checks that the files are current. `TIDEGATE_REWRITE_CONFIG=1 cargo test --lib config` rewrites them.
 
 use std::fmt::Write as _;
 
@@ -9,18 +8,18 @@ use super::table::{Key, Section};
 use super::{cloud, edge};
 use crate::log::Log;
 
-/// How a section's header stands in the file.
+/// The style of a section header in the generated file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Header {
-    /// `[http]`
+    /// A single table, such as `[http]`.
     Table,
-    /// `[[lane]]`
+    /// An array of tables, such as `[[lane]]`.
     Array,
-    /// `#[[cluster]]`: with all of its keys behind a `#`.
+    /// A commented-out array of tables, such as `#[[cluster]]`, whose keys are all commented out too.
     ArrayInComment,
 }
 
-/// A whole `edge.toml`: the defaults, every key explained.
+/// Generates an `edge.toml` that documents every key and its default.
 pub fn edge() -> String {
     let mut out = head("a gateway", "edge");
     section::<edge::Node>(&mut out, Header::Table);
@@ -36,7 +35,7 @@ pub fn edge() -> String {
     section::<edge::Outbox>(&mut out, Header::Table);
     section::<edge::Uplink>(&mut out, Header::Table);
     out.push_str(concat!(
-        "\n# Lanes that take some of the events stand before the one that takes the rest, such as:\n",
+        "\n# Put lanes for specific event types before the catch-all lane, for example:\n",
         "#[[lane]]\n#name = \"alarms\"\n#types = [\"*.alarm\"]\n",
     ));
     section::<edge::Lane>(&mut out, Header::Array);
@@ -48,7 +47,7 @@ pub fn edge() -> String {
     out
 }
 
-/// A whole `cloud.toml`: the defaults, every key explained.
+/// Generates a `cloud.toml` that documents every key and its default.
 pub fn cloud() -> String {
     let mut out = head("the cloud side", "cloud");
     section::<cloud::Pulsar>(&mut out, Header::Table);
@@ -71,14 +70,14 @@ fn head(what: &str, mode: &str) -> String {
         "\
 # Tidegate on {what}: tidegate {mode} --config {mode}.toml
 #
-# Every key is here. A line \"#key = value\" shows the default, or an example where that is said:
-# take the # away and change it. Unknown keys are errors; \"tidegate check {mode}.toml\" shows them all.
+# This file lists every key. A line \"#key = value\" shows the default, or an example if marked as one.
+# Remove the # to change a value. Unknown keys are errors; \"tidegate check {mode}.toml\" lists all problems.
 #
 # Sizes:      \"64KiB\" \"512MB\" \"2GiB\", or a plain number of bytes.
 # Durations:  \"500ms\" \"30s\" \"10min\" \"1h\" \"7d\".
-# Paths:      relative ones count from the directory that tidegate is started in.
-# Variables:  TIDEGATE_HTTP_LISTEN sets http.listen, and so on for every key outside of [[ ]]; lists
-#             have commas between their items. A variable wins over the file; an empty one counts as not set.
+# Paths:      relative paths are resolved from the directory in which tidegate is started.
+# Variables:  TIDEGATE_HTTP_LISTEN sets http.listen, and likewise for every key outside of [[ ]] tables.
+#             Separate list items with commas. A variable overrides the file; an empty one is ignored.
 #
 # Generated from src/config/{mode}.rs by: TIDEGATE_REWRITE_CONFIG=1 cargo test --lib config
 "
@@ -92,7 +91,7 @@ fn section<S: Section>(out: &mut String, header: Header) {
 fn keys<S: Section>(out: &mut String, header: Header, keys: &[Key]) {
     out.push('\n');
     for (i, line) in S::DOC.iter().enumerate() {
-        // The first line starts with the section's own name, which stands below.
+        // Drop the section name at the start of the first line, because the header follows below.
         let line = if i == 0 { line.split_once(": ").map_or(*line, |(_, rest)| rest) } else { line };
         comment(out, &if i == 0 { capitalised(line) } else { line.to_owned() });
     }
@@ -174,7 +173,7 @@ mod tests {
         assert_eq!((cloud.effective(), warnings), (CloudConfig::default().effective(), vec![]));
     }
 
-    /// Takes away the # of each setting in turn: it loads, and a default changes nothing.
+    /// Uncomments each setting in turn and checks that the file loads and that a default value changes nothing.
     fn each_setting_loads(text: &str, load: impl Fn(&str) -> Result<Vec<String>, String>, default: &[String]) {
         let lines: Vec<&str> = text.lines().collect();
         let mut tried = 0;
@@ -183,7 +182,7 @@ mod tests {
             else {
                 continue;
             };
-            // Its example names a file that is not here, or needs another key; the lines after #[[ need each other.
+            // Skip examples that name a missing file or need another key. The lines after `#[[` depend on each other.
             let together = [
                 "ca_file",
                 "tls_listen",
@@ -196,7 +195,7 @@ mod tests {
                 "policy ",
                 "operators_file",
             ];
-            // Refused by a build without the feature.
+            // A build without the `otlp` feature rejects these keys.
             if cfg!(not(feature = "otlp")) && setting.starts_with("otlp") {
                 continue;
             }
@@ -215,7 +214,7 @@ mod tests {
         assert!(tried > 10, "{tried}");
     }
 
-    /// A build without the feature refuses all of it.
+    /// Removes the `[[inference]]` section, which a build without that feature rejects.
     fn without_inference(text: &str) -> String {
         let (before, rest) = text.split_once("#[[inference]]").unwrap();
         let (_, after) = rest.split_once("\n[commands]").unwrap();
@@ -226,10 +225,10 @@ mod tests {
     fn every_setting_loads_when_its_mark_is_taken_away() {
         let env = Env::empty().on_host("edge");
         let text = edge().replace("#[[lane]]\n#name = \"alarms\"\n#types = [\"*.alarm\"]\n", "");
-        // A lane that takes only some events needs another for the rest.
+        // A lane with a type filter needs a catch-all lane for the remaining events.
         let text = text + "\n[[lane]]\nname = \"rest\"\n";
         let text = text.replace("#types = [\"*.alarm\"]", "types = [\"*.alarm\"]");
-        // What must be set in a table that is wholly in comments.
+        // Required keys of tables that are entirely commented out.
         let mapping = ("#[[mapping]]", "#topic = ", "[[mapping]]\ntopic = \"{plant}/{device}\"");
         let bridge_url =
             ("#[[bridge]]", "#url = \"mqtt", "[[bridge]]\nurl = \"mqtt://b\"\nname = \"b\"\nuser_name = \"u\"");
@@ -258,7 +257,7 @@ mod tests {
                 .replace(&format!("#{key} = \"pulsar://east"), &format!("{key} = \"pulsar://east"))
                 .replace(&format!("#{key} = \"http://east"), &format!("{key} = \"http://east"))
         });
-        let (text, clickhouse) = text.split_once("\n# The same in a table of ClickHouse").unwrap();
+        let (text, clickhouse) = text.split_once("\n# Stores events in a ClickHouse table").unwrap();
         let after = clickhouse.split_once("\n[control]").unwrap().1;
         let text = ["[[sink]]", "kind = \"postgres\"", "url = \"postgres:"]
             .iter()

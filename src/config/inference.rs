@@ -1,4 +1,4 @@
-//! `[[inference]]`: models that score events on the gateway.
+//! The `[[inference]]` tables, which configure models that score events on the gateway.
 
 use std::time::Duration;
 
@@ -13,49 +13,51 @@ use super::reader::{KeyPath, Reader};
 use super::table::{key, section};
 use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
 
-/// Most models that score on one gateway: each has a thread, and one more while a candidate runs beside it.
+/// Maximum number of scoring models per gateway. Each needs one thread, and a second one while it has a shadow version.
 pub const INFERENCES_MAX: usize = 8;
 
-/// Most fields of one model: a row of them is copied for each event.
+/// Maximum number of input fields per model, which bounds the row that is copied for each event.
 const FIELDS_MAX: usize = 256;
 
-/// Most levels of a pointer: the parser itself gives up at 128.
+/// Maximum depth of a JSON pointer, well below the JSON parser's own nesting limit of 128.
 const POINTER_LEVELS_MAX: usize = 16;
 
 section! {
-    /// `[[inference]]`: a model of `<data_dir>/models` that scores events before they are stored: attributes `tgmodel`, `tgscore`
-    /// and, while a candidate runs beside it, `tgshadowmodel`, `tgshadowscore`. An event that cannot be scored, or not in time,
-    /// is stored without. The first that takes an event's type counts. In builds with the feature "inference".
+    /// `[[inference]]`: a model from `<data_dir>/models` that scores events before they are stored, available in builds
+    /// with the "inference" feature. Scored events get the attributes `tgmodel` and `tgscore`, plus `tgshadowmodel` and
+    /// `tgshadowscore` while a shadow version runs. An event that cannot be scored in time is stored without a score.
+    /// The first table that matches an event's type is used.
     "inference" => Inference {
-        /// Name of the model, an ONNX file.
+        /// Name of the model, which must be in ONNX format.
         model: String = "model".into(), key(MODEL_NAME).required().example("\"anomaly\"");
-        /// Event types that it scores; `*` matches any run of characters.
+        /// Event types that the model scores. `*` matches any sequence of characters.
         types: Vec<String> = Vec::new(), key(List(TypePattern, 256)).required().example("[\"*.telemetry\"]");
-        /// JSON pointers (RFC 6901) into the event's data, in the order of the model's columns. Numbers, and true and false
-        /// as 1 and 0.
+        /// The model's inputs, as JSON pointers (RFC 6901) into the event's data, in the order of the model's columns.
+        /// Values must be numbers or booleans, which count as 1 and 0.
         fields: Vec<String> = Vec::new(),
             key(List(Pointer, FIELDS_MAX)).required().example("[\"/temperature\", \"/vibration/rms\"]");
-        /// What stands in for a field that is not there or null. Not set: such an event is not scored.
+        /// Value to use for a field that is missing or null. If not set, such events are not scored.
         missing: Option<f64> = None, key(Optional(Number)).example("0.0");
-        /// Name of the model's output that has the score; by default its last one.
+        /// Name of the model output that contains the score. If not set, the last output is used.
         output: Option<String> = None, key(Optional(Text(256))).example("\"probabilities\"");
-        /// Column of that output, counted from 0; by default its last one.
+        /// Column of the model output that contains the score, starting at 0. If not set, the last column is used.
         column: Option<usize> = None, key(Optional(Count(0, 65_535))).example("1");
-        /// A score above this makes an event of its own, with the event's subject. Not set: none.
+        /// Alarm threshold. A higher score creates an additional alarm event with the same subject. If not set, no
+        /// alarms are created.
         alarm_above: Option<f64> = None, key(Optional(Number)).example("0.8");
-        /// Type of that event; its lane is that of the type.
+        /// Event type of the alarms, which also determines their lane.
         alarm_type: String = "tidegate.inference.alarm".into(), key(Text(ATTRIBUTE_BYTES_MAX));
-        /// Longest time for which an event is held for its score.
+        /// Maximum time that an event waits for its score before it is stored without one.
         latency_max: Duration = Duration::from_millis(100),
             key(Time(Duration::from_millis(1), Duration::from_secs(10)));
-        /// Most events that are scored in one run of the model.
+        /// Maximum number of events scored in one run of the model.
         batch_max: usize = 64, key(Count(1, 4096));
-        /// Percent of the events that a candidate scores too: 100 all of them, 10 every tenth, chosen by source and id.
+        /// Percentage of the events that a shadow version also scores. The events are selected by their source and ID.
         shadow_share: u8 = 100, key(Count(0_u8, 100));
     }
 }
 
-/// A finite number that a 32-bit float can hold.
+/// Value type for a finite number within the range of a 32-bit float.
 pub(super) struct Number;
 
 impl Kind for Number {
@@ -69,7 +71,7 @@ impl Kind for Number {
         let number = text.trim().parse::<f64>().ok();
         number.filter(|n| n.abs() <= f64::from(f32::MAX)).ok_or_else(|| {
             let text = echo(text);
-            format!("{text} is no number that fits; write {}", self.takes())
+            format!("{text} is not a number in the range of a 32-bit float; write {}", self.takes())
         })
     }
 
@@ -83,7 +85,7 @@ impl Kind for Number {
     }
 
     fn show(&self, value: &f64) -> Option<String> {
-        // With a point: TOML tells floats by it.
+        // `{:?}` always prints a decimal point, which TOML requires for a float.
         Some(format!("{value:?}"))
     }
 
@@ -92,7 +94,7 @@ impl Kind for Number {
     }
 }
 
-/// A JSON pointer (RFC 6901).
+/// Value type for a JSON pointer (RFC 6901).
 struct Pointer;
 
 impl Kind for Pointer {
@@ -108,10 +110,10 @@ impl Kind for Pointer {
         if !text.starts_with('/') || !escapes || text.len() > ATTRIBUTE_BYTES_MAX || text.chars().any(char::is_control)
         {
             let text = echo(text);
-            return Err(format!("{text} is no JSON pointer; write {}", self.takes()));
+            return Err(format!("{text} is not a valid JSON pointer; write {}", self.takes()));
         }
         if levels > POINTER_LEVELS_MAX {
-            return Err(format!("{} has {levels} levels; at most {POINTER_LEVELS_MAX} are followed", echo(text)));
+            return Err(format!("{} has {levels} levels; at most {POINTER_LEVELS_MAX} are supported", echo(text)));
         }
         Ok(text.to_owned())
     }
@@ -121,19 +123,19 @@ impl Kind for Pointer {
     }
 }
 
-/// Checks all of `[[inference]]`.
+/// Validates the `[[inference]]` tables.
 pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
     let all = &config.inferences;
     if reader.is_wrong_in::<Inference>() || all.is_empty() {
         return;
     }
     if cfg!(not(feature = "inference")) && reader.files_are_here() {
-        let text = "this build of tidegate has no inference; take the section out, or use a build with the feature \
+        let text = "this build of tidegate has no inference; remove the section, or use a build with the feature \
                     \"inference\" (cargo build --release --features inference)";
         return reader.wrong(KeyPath::in_table::<Inference>(0, "model"), text);
     }
     if all.len() > INFERENCES_MAX {
-        let text = format!("is there {} times; write at most {INFERENCES_MAX}", all.len());
+        let text = format!("occurs {} times; write at most {INFERENCES_MAX}", all.len());
         reader.wrong(KeyPath::in_table::<Inference>(INFERENCES_MAX, "model"), text);
     }
     for (index, inference) in all.iter().enumerate() {
@@ -190,7 +192,7 @@ mod tests {
             (good.replace("[\"/x\"]", "[]"), "inference.fields: is empty"),
             (good.replace("[\"*\"]", "[]"), "inference.types: is empty"),
             (good.replace("fields = [\"/x\"]\n", ""), "inference.fields"),
-            (good.replace("/x", "x"), "is no JSON pointer"),
+            (good.replace("/x", "x"), "is not a valid JSON pointer"),
             (format!("{good}missing = nan\n"), "inference.missing"),
             (format!("{good}alarm_above = \"0.8\"\n"), "inference.alarm_above: is a string"),
             ((0..9).map(|i| good.replace("\"a\"", &format!("\"a{i}\""))).collect(), "write at most 8"),

@@ -1,4 +1,4 @@
-//! Public keys and key ids as an operator writes them: `tidegate-pub-ed25519:…`, 16 hexadecimal digits. [pure]
+//! Text formats of public keys (`tidegate-pub-ed25519:…`) and key IDs (16 hexadecimal digits). [pure]
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -6,18 +6,19 @@ use base64::engine::general_purpose::STANDARD;
 use super::kinds::{Kind, echo, quoted};
 use tidegate_common::sys::hex::{parse_hex, show_hex};
 
-/// What the text of a public key starts with: says at a glance what it is, and that it is not the secret one.
+/// Prefix of a public key in text form, which makes it easy to recognize and to tell from a private key.
 pub const PUBLIC_KEY_PREFIX: &str = "tidegate-pub-ed25519:";
 
-/// Bytes of a raw Ed25519 public key (RFC 8032 §5.1.5).
+/// Length of a raw Ed25519 public key (RFC 8032 §5.1.5).
 pub const PUBLIC_KEY_BYTES: usize = 32;
 
-/// Bytes of a key id.
 pub const KEY_ID_BYTES: usize = 8;
 
-/// The encodings of points of small order, without the sign bit: for such a "key" anybody can make signatures.
-/// All zeroes, a likely stand-in in a template, is one of them. (y of the points of order 4, 1, 8, 8, 2, and the
-/// non-canonical forms of the orders 4 and 1; checked by adding each up to the neutral element.)
+/// Encodings of the small-order Ed25519 points, without the sign bit. Anyone can forge signatures for such a key.
+///
+/// All zeros, a likely placeholder in a template, is one of them. The entries are the y coordinates of the points of
+/// order 4, 1, 8, 8 and 2, then the non-canonical forms for orders 4 and 1. Each was verified by adding the point to
+/// itself up to the neutral element.
 const SMALL_ORDER: [[u8; PUBLIC_KEY_BYTES]; 7] = [
     [0; PUBLIC_KEY_BYTES],
     edge_of(0x01, 0x00, 0x00),
@@ -41,38 +42,38 @@ const fn edge_of(first: u8, middle: u8, last: u8) -> [u8; PUBLIC_KEY_BYTES] {
     bytes
 }
 
-/// Reads the text of a public key. The error says what is wrong and what to write.
+/// Parses a public key in text form and rejects small-order points. The error message includes a remedy.
 pub fn parse_public_key(text: &str) -> Result<[u8; PUBLIC_KEY_BYTES], String> {
     let text = text.trim();
     if text.contains("PRIVATE KEY") {
         return Err("is a secret key; write the public text that \"tidegate keys signing\" printed".to_owned());
     }
     let Some(encoded) = text.strip_prefix(PUBLIC_KEY_PREFIX) else {
-        return Err(format!("{} is no public key; write {}", echo(text), TrustedKey.takes()));
+        return Err(format!("{} is not a public key; write {}", echo(text), TrustedKey.takes()));
     };
     let raw: [u8; PUBLIC_KEY_BYTES] =
         STANDARD.decode(encoded).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| {
-            format!("{} has no 32 bytes in base64 after the colon; copy the whole text of the key", echo(text))
+            format!("{} does not have 32 bytes in base64 after the colon; copy the whole text of the key", echo(text))
         })?;
     let mut unsigned = raw;
     unsigned[PUBLIC_KEY_BYTES - 1] &= 0x7f;
     if SMALL_ORDER.contains(&unsigned) {
-        return Err(format!("{} is no key: anybody could sign for it; write a real one", echo(text)));
+        return Err(format!("{} is a weak key for which anyone can forge signatures; write a real public key", echo(text)));
     }
     Ok(raw)
 }
 
-/// The text of a public key.
+/// Formats a raw public key as `tidegate-pub-ed25519:` followed by base64.
 pub fn show_public_key(raw: &[u8; PUBLIC_KEY_BYTES]) -> String {
     format!("{PUBLIC_KEY_PREFIX}{}", STANDARD.encode(raw))
 }
 
-/// Reads a key id. The error says what is wrong and what to write.
+/// Parses a key ID of 16 hexadecimal digits. The error message includes a remedy.
 pub fn parse_key_id(text: &str) -> Result<[u8; KEY_ID_BYTES], String> {
-    parse_hex(text.trim()).ok_or_else(|| format!("{} is no key id; write {}", echo(text), RevokedId.takes()))
+    parse_hex(text.trim()).ok_or_else(|| format!("{} is not a key ID; write {}", echo(text), RevokedId.takes()))
 }
 
-/// A public key that is trusted.
+/// Value type for a trusted public key.
 pub(super) struct TrustedKey;
 
 impl Kind for TrustedKey {
@@ -91,7 +92,7 @@ impl Kind for TrustedKey {
     }
 }
 
-/// The id of a key that is no longer trusted.
+/// Value type for the ID of a revoked key.
 pub(super) struct RevokedId;
 
 impl Kind for RevokedId {
@@ -121,10 +122,10 @@ mod tests {
         let zeroes = show_public_key(&[0; 32]);
         let short = format!("{PUBLIC_KEY_PREFIX}AAAA");
         for (text, words) in [
-            ("", "is no public key"),
-            ("ssh-ed25519 AAAA", "is no public key"),
-            (short.as_str(), "no 32 bytes"),
-            (zeroes.as_str(), "anybody could sign"),
+            ("", "is not a public key"),
+            ("ssh-ed25519 AAAA", "is not a public key"),
+            (short.as_str(), "does not have 32 bytes"),
+            (zeroes.as_str(), "anyone can forge signatures"),
             ("-----BEGIN PRIVATE KEY-----\nabc", "is a secret key"),
         ] {
             let error = parse_public_key(text).unwrap_err();

@@ -1,4 +1,4 @@
-//! What a key can take: how each kind of value is read, checked and written. [pure]
+//! The value types of configuration keys, and how each is parsed, validated and printed. [pure]
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -15,33 +15,33 @@ use super::suggest::closest;
 use super::units::{format_duration, format_size, parse_duration, parse_size};
 use tidegate_common::event::time::Timestamp;
 
-/// Most characters of a wrong value that are repeated in the message about it.
+/// Maximum number of characters of an invalid value that an error message quotes.
 const ECHO_MAX: usize = 60;
 
-/// What is wrong with a value and what to write instead; where in it, if not the whole.
+/// An invalid value: the message with its remedy, and the span if only part of the value is wrong.
 #[derive(Debug)]
 pub(super) struct Fault {
     pub(super) span: Option<Range<usize>>,
     pub(super) text: String,
 }
 
-/// A kind of value.
+/// Parses, validates and prints one type of configuration value.
 pub(super) trait Kind {
-    /// Its type in the configuration.
+    /// The Rust type of the parsed value.
     type Value: Clone;
 
-    /// What to write, for the message about a wrong type: `a size such as "64MiB"`.
+    /// Describes the expected input for error messages, for example `a size such as "64MiB"`.
     fn takes(&self) -> String;
 
-    /// The bounds or choices, for the generated file.
+    /// Describes the valid range or choices for the generated configuration file.
     fn bounds(&self) -> Option<String> {
         None
     }
 
-    /// Reads it from text: an environment variable, or a TOML string.
+    /// Parses a value from an environment variable or a TOML string.
     fn text(&self, text: &str) -> Result<Self::Value, String>;
 
-    /// Reads it from TOML. Most kinds are written as strings.
+    /// Parses a value from TOML. By default, only strings are accepted.
     fn toml(&self, value: &DeValue<'_>) -> Result<Self::Value, Vec<Fault>> {
         match value {
             DeValue::String(text) => self.text(text).map_err(|text| vec![Fault { span: None, text }]),
@@ -49,15 +49,16 @@ pub(super) trait Kind {
         }
     }
 
-    /// As TOML. `None`: it is not set.
+    /// Formats the value in TOML syntax, or returns `None` if it is unset.
     fn show(&self, value: &Self::Value) -> Option<String>;
 
-    /// To tell values from each other, secrets too; never shown.
+    /// Returns a form of the value for equality checks. It includes secrets and must never be displayed.
     fn compared(&self, value: &Self::Value) -> Option<String> {
         self.show(value)
     }
 
-    /// As a policy sees it: sizes as numbers of bytes, durations as numbers of seconds, the rest as it is written.
+    /// Converts the value for a Rego policy: sizes become bytes, durations become seconds, and other values stay as
+    /// written.
     fn json(&self, value: &Self::Value) -> Json {
         let shown = self.show(value).unwrap_or_default();
         let written = shown.parse::<toml::Value>().ok().and_then(|value| serde_json::to_value(value).ok());
@@ -69,7 +70,7 @@ pub(super) fn wrong_type(value: &DeValue<'_>, takes: &str) -> Vec<Fault> {
     let is = match value {
         DeValue::String(_) => "a string",
         DeValue::Integer(_) => "an integer",
-        DeValue::Float(_) => "a number with a point",
+        DeValue::Float(_) => "a floating-point number",
         DeValue::Boolean(_) => "a boolean",
         DeValue::Datetime(_) => "a date or time",
         DeValue::Array(_) => "a list",
@@ -78,7 +79,7 @@ pub(super) fn wrong_type(value: &DeValue<'_>, takes: &str) -> Vec<Fault> {
     vec![Fault { span: None, text: format!("is {is}; write {takes}") }]
 }
 
-/// `text` in quotes, cut to a length that fits a line.
+/// Quotes `text` for an error message, truncated to [`ECHO_MAX`] characters.
 pub(super) fn echo(text: &str) -> String {
     if text.chars().count() <= ECHO_MAX {
         return format!("{text:?}");
@@ -91,7 +92,7 @@ pub(super) fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 
-/// A number of bytes, from the first to the second.
+/// Value type for a size in bytes, with an inclusive minimum and maximum.
 pub(super) struct Size(pub(super) u64, pub(super) u64);
 
 impl Size {
@@ -123,7 +124,7 @@ impl Kind for Size {
         let read = match value {
             DeValue::Integer(n) => match u64::from_str_radix(n.as_str(), n.radix()) {
                 Ok(bytes) => self.check(bytes),
-                Err(_) => Err(format!("{n} is no number of bytes; write {}", self.takes())),
+                Err(_) => Err(format!("{n} is not a valid number of bytes; write {}", self.takes())),
             },
             DeValue::String(text) => self.text(text),
             other => return Err(wrong_type(other, &self.takes())),
@@ -140,7 +141,7 @@ impl Kind for Size {
     }
 }
 
-/// A duration, from the first to the second.
+/// Value type for a duration, with an inclusive minimum and maximum.
 pub(super) struct Time(pub(super) Duration, pub(super) Duration);
 
 impl Kind for Time {
@@ -165,7 +166,7 @@ impl Kind for Time {
 
     fn toml(&self, value: &DeValue<'_>) -> Result<Duration, Vec<Fault>> {
         let text = match value {
-            // To be told which unit is missing, not that it should be a string.
+            // Parse a bare integer as text, so that the error mentions the missing unit instead of the wrong type.
             DeValue::Integer(n) => n.to_string(),
             DeValue::String(text) => text.to_string(),
             other => return Err(wrong_type(other, &self.takes())),
@@ -182,7 +183,7 @@ impl Kind for Time {
     }
 }
 
-/// A whole number, from the first to the second.
+/// Value type for an integer, with an inclusive minimum and maximum.
 pub(super) struct Count<T>(pub(super) T, pub(super) T);
 
 impl<T: Copy + PartialOrd + Display + FromStr> Kind for Count<T> {
@@ -215,7 +216,7 @@ impl<T: Copy + PartialOrd + Display + FromStr> Kind for Count<T> {
     }
 }
 
-/// An address to listen at.
+/// Value type for the IP address and port of a listener.
 pub(super) struct Address;
 
 impl Kind for Address {
@@ -235,9 +236,9 @@ impl Kind for Address {
             Some(("localhost", port)) if port.parse::<u16>().is_ok() => format!("\"127.0.0.1:{port}\""),
             _ if text.parse::<u16>().is_ok() => format!("\"127.0.0.1:{text}\""),
             _ if text.parse::<std::net::Ipv4Addr>().is_ok() => format!("\"{text}:8800\""),
-            _ => return Err(format!("{} is no address; write {}", echo(text), self.takes())),
+            _ => return Err(format!("{} is not a valid address; write {}", echo(text), self.takes())),
         };
-        Err(format!("{} is no address and port; write {instead}", echo(text)))
+        Err(format!("{} is not a valid address and port; write {instead}", echo(text)))
     }
 
     fn show(&self, value: &SocketAddr) -> Option<String> {
@@ -245,7 +246,7 @@ impl Kind for Address {
     }
 }
 
-/// A path; relative ones count from the directory that the process was started in.
+/// Value type for a file path. Relative paths are resolved from the process's working directory.
 pub(super) struct FilePath;
 
 impl Kind for FilePath {
@@ -257,7 +258,7 @@ impl Kind for FilePath {
 
     fn text(&self, text: &str) -> Result<PathBuf, String> {
         if text.is_empty() || text.chars().any(char::is_control) {
-            return Err(format!("{} is no path; write {}", echo(text), self.takes()));
+            return Err(format!("{} is not a valid path; write {}", echo(text), self.takes()));
         }
         if text.starts_with("~/") {
             return Err(format!("{} starts with ~, which only a shell understands; write the full path", echo(text)));
@@ -270,10 +271,10 @@ impl Kind for FilePath {
     }
 }
 
-/// The path of a file with a token. A token written here by mistake is not repeated.
+/// Value type for the path of a token file. A token pasted here by mistake is rejected without being quoted.
 pub(super) struct TokenFile;
 
-/// Longest file name that is not taken for a token; the shortest JSON web tokens are longer.
+/// A bare file name longer than this is assumed to be a token. Even the shortest JSON Web Tokens are longer.
 const TOKEN_FILE_NAME_MAX: usize = 64;
 
 impl Kind for TokenFile {
@@ -295,7 +296,7 @@ impl Kind for TokenFile {
     }
 }
 
-/// A token. Never repeated in any message.
+/// Value type for a token or password, which never appears in any message.
 pub(super) struct SecretText;
 
 impl Kind for SecretText {
@@ -308,7 +309,7 @@ impl Kind for SecretText {
     fn text(&self, text: &str) -> Result<Secret, String> {
         let text = text.trim_end_matches(['\r', '\n']);
         if text.is_empty() || text.chars().any(|c| c.is_whitespace() || c.is_control()) {
-            return Err("is empty or has a blank in it; write the token alone".to_owned());
+            return Err("is empty or contains whitespace; write only the token".to_owned());
         }
         Ok(Secret::new(text))
     }
@@ -322,7 +323,7 @@ impl Kind for SecretText {
     }
 }
 
-/// One of a few words.
+/// Value type for one of a fixed set of keywords.
 pub(super) struct Choice<T: 'static>(pub(super) &'static [(&'static str, T)]);
 
 impl<T: Copy + PartialEq> Kind for Choice<T> {
@@ -353,7 +354,7 @@ impl<T: Copy + PartialEq> Kind for Choice<T> {
     }
 }
 
-/// A list of at most so many; in the environment with commas between.
+/// Value type for a list with a maximum length. In an environment variable, items are separated by commas.
 pub(super) struct List<K>(pub(super) K, pub(super) usize);
 
 impl<K: Kind> Kind for List<K> {
@@ -404,7 +405,7 @@ impl<K: Kind> List<K> {
     }
 }
 
-/// A key that may be left out.
+/// Wraps a value type for a key that may be omitted.
 pub(super) struct Optional<K>(pub(super) K);
 
 impl<K: Kind> Kind for Optional<K> {
@@ -439,7 +440,7 @@ impl<K: Kind> Kind for Optional<K> {
     }
 }
 
-/// true or false.
+/// Value type for a boolean.
 pub(super) struct Flag;
 
 impl Kind for Flag {
@@ -453,7 +454,7 @@ impl Kind for Flag {
         match text.trim() {
             "true" => Ok(true),
             "false" => Ok(false),
-            other => Err(format!("{} is neither; write {}", echo(other), self.takes())),
+            other => Err(format!("{} is not a boolean; write {}", echo(other), self.takes())),
         }
     }
 
@@ -469,7 +470,7 @@ impl Kind for Flag {
     }
 }
 
-/// A key that can be switched off with the word "off".
+/// Wraps a value type for a key that can be disabled with the value "off".
 pub(super) struct OrOff<K>(pub(super) K);
 
 impl<K: Kind> Kind for OrOff<K> {
@@ -492,7 +493,7 @@ impl<K: Kind> Kind for OrOff<K> {
     }
 }
 
-/// One line of text of at most so many bytes.
+/// Value type for a single line of text with a maximum length in bytes.
 pub(super) struct Text(pub(super) usize);
 
 impl Kind for Text {
@@ -514,7 +515,7 @@ impl Kind for Text {
     }
 }
 
-/// A point in time, RFC 3339: in quotes or as TOML's own date and time with an offset.
+/// Value type for an RFC 3339 timestamp, given as a string or as a TOML offset date-time.
 pub(super) struct Instant;
 
 impl Kind for Instant {
@@ -525,7 +526,7 @@ impl Kind for Instant {
     }
 
     fn text(&self, text: &str) -> Result<Timestamp, String> {
-        Timestamp::parse(text.trim()).map_err(|_| format!("{} is no time; write {}", echo(text), self.takes()))
+        Timestamp::parse(text.trim()).map_err(|_| format!("{} is not a valid time; write {}", echo(text), self.takes()))
     }
 
     fn toml(&self, value: &DeValue<'_>) -> Result<Timestamp, Vec<Fault>> {

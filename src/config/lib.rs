@@ -1,8 +1,8 @@
-//! What an operator writes: sections, defaults, validation with file and line, units.
+//! Tidegate's configuration: sections, defaults, units, and validation with file and line numbers.
 //!
-//! [`edge`] and [`cloud`] hold one table of keys each, and everything follows from it: the structs,
-//! their reading (`reader`, by the `kinds` of values), the environment variables, `config/*.toml`
-//! (`generate`). Rules between keys are in `edge_rules`, `device_rules`, `cloud_rules` and `rules`.
+//! [`edge`] and [`cloud`] each define their keys in tables. The structs, the parser (`reader` and `value_types`), the
+//! environment variables and the files `config/*.toml` (`generate`) are all derived from these tables. Checks that
+//! involve several keys are in `edge_rules`, `device_rules`, `cloud_rules` and `rules`.
 
 mod changes;
 pub mod cloud;
@@ -27,6 +27,7 @@ pub mod overlay;
 mod own_file;
 pub mod problem;
 mod reader;
+pub mod renamed;
 mod rules;
 pub mod secret;
 mod standby;

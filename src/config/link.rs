@@ -1,4 +1,4 @@
-//! Limits of a link as an operator writes them: rates, and hours of the day. [pure]
+//! Value types for uplink limits: data rates and times of day. [pure]
 
 use std::fmt;
 
@@ -7,10 +7,10 @@ use toml::de::DeValue;
 use super::kinds::{Fault, Kind, echo, quoted, wrong_type};
 use super::units::{format_rate, parse_rate};
 
-/// Minutes of a day.
+/// Number of minutes in a day.
 const DAY: u16 = 24 * 60;
 
-/// Hours of a day, by the gateway's own time zone; they may go over midnight.
+/// A daily time range in the gateway's time zone, which may span midnight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hours {
     from: u16,
@@ -18,7 +18,7 @@ pub struct Hours {
 }
 
 impl Hours {
-    /// Reads "22:00-06:00"; "00:00-24:00" is the whole day.
+    /// Parses a range such as "22:00-06:00". "00:00-24:00" covers the whole day.
     pub fn parse(text: &str) -> Option<Self> {
         let minute = |text: &str| {
             let (hours, minutes) = text.trim().split_once(':')?;
@@ -31,7 +31,7 @@ impl Hours {
         (from != to && from != DAY).then_some(Self { from, to })
     }
 
-    /// Whether this minute of a day is one of them.
+    /// Returns whether the range contains `minute`, counted from midnight.
     pub fn has(self, minute: u16) -> bool {
         if self.from < self.to {
             (self.from..self.to).contains(&minute)
@@ -48,7 +48,7 @@ impl fmt::Display for Hours {
     }
 }
 
-/// [`Hours`].
+/// Value type for a daily time range ([`Hours`]).
 pub(super) struct HoursOfDay;
 
 impl Kind for HoursOfDay {
@@ -59,7 +59,7 @@ impl Kind for HoursOfDay {
     }
 
     fn text(&self, text: &str) -> Result<Hours, String> {
-        Hours::parse(text).ok_or_else(|| format!("{} are no hours; write {}", echo(text), self.takes()))
+        Hours::parse(text).ok_or_else(|| format!("{} is not a valid time range; write {}", echo(text), self.takes()))
     }
 
     fn show(&self, value: &Hours) -> Option<String> {
@@ -67,7 +67,7 @@ impl Kind for HoursOfDay {
     }
 }
 
-/// Bytes a second, from the first to the second.
+/// Value type for a data rate in bytes per second, with an inclusive minimum and maximum.
 pub(super) struct Rate(pub(super) u64, pub(super) u64);
 
 impl Kind for Rate {
@@ -92,7 +92,7 @@ impl Kind for Rate {
 
     fn toml(&self, value: &DeValue<'_>) -> Result<u64, Vec<Fault>> {
         let text = match value {
-            // To be told which unit is missing, not that it should be a string.
+            // Parse a bare integer as text, so that the error mentions the missing unit instead of the wrong type.
             DeValue::Integer(n) => n.to_string(),
             DeValue::String(text) => text.to_string(),
             other => return Err(wrong_type(other, &self.takes())),

@@ -1,4 +1,4 @@
-//! `[log]`, the same in both files.
+//! The `[log]` section, shared by `edge.toml` and `cloud.toml`.
 
 use super::kinds::{Choice, Kind, echo};
 use super::suggest::closest;
@@ -6,21 +6,22 @@ use super::table::{key, section};
 pub use tidegate_common::observe::logs::LogFormat;
 
 section! {
-    /// `[log]`: what is written to standard error.
+    /// `[log]`: logging to standard error.
     "log" => Log {
-        /// For people or for machines: one JSON object a line.
+        /// Format of log lines: "human" for readable text, or "json" for one JSON object per line.
         format: LogFormat = LogFormat::Human,
             key(Choice(&[("human", LogFormat::Human), ("json", LogFormat::Json)]));
-        /// `error`, `warn`, `info`, `debug`, `trace`, or a filter such as `info,tidegate::uplink=debug`.
+        /// Log level: `error`, `warn`, `info`, `debug` or `trace`. A filter such as `info,tidegate::uplink=debug` sets
+        /// levels per module.
         level: String = "info".into(), key(Filter);
     }
 }
 
-/// What tracing-subscriber takes as a level.
+/// The level names that tracing-subscriber accepts.
 const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 
-/// A log filter. `Targets` takes any single word for the name of a target, so that "inof" would
-/// silence the log without a word: a word without `=` must be a level here.
+/// Value type for a log filter. A word without `=` must be a level, because `Targets` would treat a typo such as "inof"
+/// as a target name and silently disable logging.
 struct Filter;
 
 impl Kind for Filter {
@@ -40,11 +41,11 @@ impl Kind for Filter {
                 Some(near) => format!("did you mean {near:?}?"),
                 None => format!("write {}", self.takes()),
             };
-            return Err(format!("{} is no level; {instead}", echo(level)));
+            return Err(format!("{} is not a log level; {instead}", echo(level)));
         }
         match text.parse::<tracing_subscriber::filter::Targets>() {
             Ok(_) => Ok(text.to_owned()),
-            Err(e) => Err(format!("{} is no filter: {e}; write {}", echo(text), self.takes())),
+            Err(e) => Err(format!("{} is not a valid log filter: {e}; write {}", echo(text), self.takes())),
         }
     }
 

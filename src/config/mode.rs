@@ -1,4 +1,4 @@
-//! Whether a file is for `tidegate edge` or `tidegate cloud`, by its sections.
+//! Detects from its sections whether a file configures `tidegate edge` or `tidegate cloud`.
 
 use std::path::Path;
 
@@ -10,26 +10,24 @@ use super::problem::{ConfigErrors, Warning};
 use super::suggest::closest;
 use super::{CloudConfig, OwnFile, cloud, edge};
 
-/// The two ways to run.
+/// Whether a process runs as a gateway or in the cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// `tidegate edge`
     Edge,
-    /// `tidegate cloud`
     Cloud,
 }
 
-/// A configuration of either mode.
+/// A loaded gateway or cloud configuration.
 #[derive(Clone, Debug)]
 pub enum Loaded {
-    /// `edge.toml`
     Edge(Box<OwnFile>),
-    /// `cloud.toml`
     Cloud(Box<CloudConfig>),
 }
 
-/// Loads the file at `path` for the mode that is `given`, or else that it tells of itself. `Ok(None)`:
-/// nothing in it tells. The file is read once: it may be a pipe.
+/// Loads the file at `path` in the `given` mode, or else in the mode detected from the file. Returns `Ok(None)` if the
+/// mode cannot be detected.
+///
+/// The file is read only once, because it may be a pipe.
 pub fn load(path: &Path, given: Option<Mode>, env: &Env) -> Result<Option<(Loaded, Vec<Warning>)>, ConfigErrors> {
     let document = Document::load(Some(path))?;
     let mode = match given {
@@ -53,7 +51,8 @@ fn detect(path: &Path, document: &Document) -> Result<Option<Mode>, ConfigErrors
     Ok(by_sections(&root).or_else(|| by_name(&name)))
 }
 
-/// Sections that only one mode has decide, mistyped ones too: their errors are what is asked for.
+/// Detects the mode from sections and lane keys that only one mode has. Misspelled sections count too, so that their
+/// errors can be reported.
 fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
     let only = |own: &[&'static str], others: &[&str]| -> Vec<&'static str> {
         own.iter().copied().filter(|section| !others.contains(section)).collect()
@@ -82,7 +81,7 @@ fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
     }
 }
 
-/// A file with no more than `[http]` is told by its name.
+/// Detects the mode from the file name, for files that only have shared sections such as `[http]`.
 fn by_name(name: &str) -> Option<Mode> {
     match (name.contains("edge"), name.contains("cloud")) {
         (true, false) => Some(Mode::Edge),

@@ -1,4 +1,5 @@
-//! `[models]` and `[[model]]`: how much of models a gateway takes, and who on it hears of a new version.
+//! The `[models]` and `[[model]]` sections: resource limits for models, and hooks that run when a model version
+//! changes.
 
 use std::time::Duration;
 
@@ -13,54 +14,59 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// A model's name, as its manifest has it (`downlink::artefact::model::Name`; a test compares).
+/// Naming rule for models. It must match the rule for manifests (`ModelName`), which a test verifies.
 pub(super) const MODEL_NAME: Name = Name::new(
     64,
     |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-',
     "1 to 64 lower-case letters, digits or -",
     |name| match name {
         _ if name.starts_with('-') || name.ends_with('-') => Some("starts or ends with -"),
-        _ if name.contains("-partition-") => Some("has -partition- in it, which Pulsar keeps for itself"),
-        "lock" => Some("is the name of a file beside the models"),
+        _ if name.contains("-partition-") => Some("has -partition- in it, which Pulsar reserves for partitions"),
+        "lock" => Some("is reserved for the lock file in the models directory"),
         _ => None,
     },
 );
 
 section! {
-    /// `[models]`: the models that central operations assign to this gateway. A signed document cannot change this section.
+    /// `[models]`: limits for the models that the cloud assigns to this gateway. Pushed configuration cannot change
+    /// this section.
     "models" => Models {
-        /// Most disk space, in bytes, for all of them: the versions in use, the ones before, and what is on its way.
+        /// Maximum disk space for all models, including active versions, previous versions and downloads in progress.
         max_bytes: u64 = 256 * MIB, key(Size(MIB, 64 * GIB));
-        /// Most bytes per second to fetch them with, so that events keep the link.
+        /// Maximum download rate for models in bytes per second, so that downloads leave bandwidth for events.
         rate: Option<u64> = None, key(Optional(Size(KIB, 64 * GIB))).default_note("no limit").example("\"256KiB\"");
     }
 }
 
 section! {
-    /// `[[model]]`: who on this gateway hears of a model's new version, and who says that it is well. Without one a program
-    /// follows node.data_dir/models/NAME/current/model by itself. A signed document cannot change this section.
+    /// `[[model]]`: how local programs are notified of a new model version, and how its health is checked. This table
+    /// is optional: a program can also watch node.data_dir/models/NAME/current/model itself. Pushed configuration
+    /// cannot change this section.
     "model" => Model {
-        /// The model's name.
+        /// Name of the model that these settings apply to.
         name: String = "model".into(), key(MODEL_NAME).required().example("\"press-anomaly\"");
-        /// Program and arguments that are run when another version is in use, without a shell. TIDEGATE_MODEL_NAME,
-        /// TIDEGATE_MODEL_VERSION and TIDEGATE_MODEL_PATH are set; without a version in use the last two are empty.
+        /// Program and arguments to run, without a shell, whenever the active version changes. The environment contains
+        /// TIDEGATE_MODEL_NAME, TIDEGATE_MODEL_VERSION and TIDEGATE_MODEL_PATH. The last two are empty if no version is
+        /// active.
         hook: Vec<String> = Vec::new(),
             key(List(Text(4096), 64)).example("[\"/usr/bin/systemctl\", \"reload\", \"press-vision\"]");
-        /// URL on this machine that gets the same as JSON by POST, and answers with 2xx.
+        /// URL on this machine that receives the model's name, version and path as a JSON POST when the active version
+        /// changes. It must respond with a 2xx status.
         http: Option<String> = None, key(Optional(Text(1024))).example("\"http://127.0.0.1:9000/model\"");
-        /// MQTT topic of this gateway's own broker on which the same is published, with the version before (`previous`), QoS 1
-        /// and retained. Nobody else can publish on it.
+        /// Topic on the gateway's MQTT broker on which version changes are published as JSON, with QoS 1 and retained.
+        /// The message also contains the `previous` version. Clients cannot publish to this topic.
         topic: Option<String> = None, key(Optional(TopicFilter)).example("\"models/press-anomaly\"");
-        /// Program and arguments that must succeed (exit code 0) before a new version is kept; the same variables are set.
-        /// Again every second until `health_timeout` is over; then the version before is in use again.
+        /// Program and arguments of a health check that must exit with code 0 before a new version is kept. It gets the
+        /// same environment as `hook` and is retried every second. If it still fails after `health_timeout`, the
+        /// previous version is restored.
         health: Vec<String> = Vec::new(), key(List(Text(4096), 64)).example("[\"/usr/local/bin/vision-check\"]");
-        /// Time for hook, URL, topic and health together.
+        /// Total time allowed for `hook`, `http`, `topic` and `health` after a version change.
         health_timeout: Duration = Duration::from_secs(30),
             key(Time(Duration::from_millis(100), Duration::from_secs(600)));
     }
 }
 
-/// What must hold between the keys.
+/// Validates the `[[model]]` tables.
 pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
     if reader.is_wrong_in::<Model>() {
         return;
@@ -69,7 +75,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
     for (index, model) in config.model.iter().enumerate() {
         for (key, command) in [("hook", &model.hook), ("health", &model.health)] {
             if let Some(program) = command.first().filter(|program| !program.starts_with('/')) {
-                let text = format!("{program:?} is looked for nowhere; write the program's whole path, from /");
+                let text = format!("{program:?} is not an absolute path; write the program's full path, starting with /");
                 reader.wrong(KeyPath::in_table::<Model>(index, key), text);
             }
         }
@@ -80,16 +86,16 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
         let Some(topic) = model.topic.as_deref() else { continue };
         let earlier = config.model.iter().take(index).any(|other| other.topic.as_deref() == Some(topic));
         if topic.contains(['+', '#']) || topic.starts_with('$') {
-            let text = format!("{topic:?} must have no + or #, and not begin with $: it is the topic of one message");
+            let text = format!("{topic:?} must have no + or #, and not begin with $: it is a topic name, not a filter");
             reader.wrong(KeyPath::in_table::<Model>(index, "topic"), text);
         } else if earlier {
-            let text = format!("{topic:?} is another model's already; choose another");
+            let text = format!("{topic:?} is already another model's topic; choose another");
             reader.wrong(KeyPath::in_table::<Model>(index, "topic"), text);
         }
     }
 }
 
-/// Whether a URL leads to this machine and nowhere else.
+/// Returns whether `url` is a plain HTTP URL with a loopback host.
 fn is_here(url: &str) -> bool {
     let Some(rest) = url.strip_prefix("http://") else { return false };
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();

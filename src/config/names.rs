@@ -1,13 +1,13 @@
-//! Names and patterns: of gateways, lanes, Pulsar's own, event types, MQTT topics. [pure]
+//! Value types for names and patterns: node IDs, lanes, Pulsar names, event types and MQTT topic filters. [pure]
 
 use super::kinds::{Kind, echo, quoted};
 use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
 use tidegate_common::event::topic::Filter;
 
-/// Longest node id: it is part of topic, producer and file names.
+/// Maximum length of a node ID, which is part of topic, producer and file names.
 pub(super) const NODE_ID_MAX: usize = 64;
 
-/// A name with a rule.
+/// Value type for a name with a maximum length, an allowed character set and reserved forms.
 pub(super) struct Name {
     most: usize,
     allowed: fn(char) -> bool,
@@ -16,7 +16,8 @@ pub(super) struct Name {
 }
 
 impl Name {
-    /// At most so many of the allowed characters, unless it is `taken`; `rule` says so.
+    /// Creates a naming rule. `rule` describes it in error messages, and `taken` returns the reason if a name is
+    /// reserved.
     pub(super) const fn new(
         most: usize,
         allowed: fn(char) -> bool,
@@ -27,7 +28,7 @@ impl Name {
     }
 }
 
-/// A gateway's name. No dots: it is the first part of `node.incarnation.lane`.
+/// Naming rule for gateways. Dots are forbidden because they separate the parts of `node.incarnation.lane`.
 pub(super) const NODE_ID: Name = Name {
     most: NODE_ID_MAX,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-' || c == '_',
@@ -35,12 +36,12 @@ pub(super) const NODE_ID: Name = Name {
     taken: |_| None,
 };
 
-/// Checks a gateway's name, for the command line; the error says what would be one.
+/// Validates a node ID given on the command line. The error message states the naming rule.
 pub fn node_id(text: &str) -> Result<String, String> {
     NODE_ID.text(text)
 }
 
-/// A lane's name: part of a topic's and a directory's.
+/// Naming rule for lanes, whose names become part of topic and directory names.
 pub(super) const LANE_NAME: Name = Name {
     most: 32,
     allowed: |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-',
@@ -48,12 +49,12 @@ pub(super) const LANE_NAME: Name = Name {
     taken: |name| match name {
         _ if name.starts_with('-') || name.ends_with('-') => Some("starts or ends with -"),
         _ if name.ends_with("-dead") => Some("ends with -dead, which is the lane's dead-letter topic"),
-        _ if name.contains("-partition-") => Some("has -partition- in it, which Pulsar keeps for itself"),
+        _ if name.contains("-partition-") => Some("has -partition- in it, which Pulsar reserves for partitions"),
         _ => None,
     },
 };
 
-/// What Pulsar takes as the name of a tenant, cluster or subscription.
+/// Naming rule for Pulsar tenants, clusters and subscriptions.
 pub(super) const PULSAR_NAME: Name = Name {
     most: 64,
     allowed: |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '=' | ':' | '.'),
@@ -61,7 +62,7 @@ pub(super) const PULSAR_NAME: Name = Name {
     taken: |_| None,
 };
 
-/// A table's name in PostgreSQL, which has room for what is added to it (63 bytes), and needs no quotes in SQL.
+/// Naming rule for SQL tables. Names need no quoting and leave room for suffixes within PostgreSQL's limit of 63 bytes.
 pub(super) const TABLE_NAME: Name = Name {
     most: 48,
     allowed: |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_',
@@ -69,7 +70,7 @@ pub(super) const TABLE_NAME: Name = Name {
     taken: |name| name.starts_with(|c: char| c.is_ascii_digit()).then_some("starts with a digit"),
 };
 
-/// A region of S3.
+/// Naming rule for S3 regions.
 pub(super) const REGION: Name = Name {
     most: 64,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-',
@@ -77,11 +78,11 @@ pub(super) const REGION: Name = Name {
     taken: |_| None,
 };
 
-/// The id of an access key, as S3 and its like give them.
+/// Naming rule for the access key IDs of S3 and compatible servers.
 pub(super) const ACCESS_KEY: Name = Name {
     most: 128,
     allowed: |c| c.is_ascii_graphic() && !matches!(c, '"' | '\\'),
-    rule: "1 to 128 printed characters",
+    rule: "1 to 128 printable characters",
     taken: |_| None,
 };
 
@@ -95,7 +96,7 @@ impl Kind for Name {
     fn text(&self, text: &str) -> Result<String, String> {
         let length = text.chars().count();
         if length == 0 || length > self.most || !text.chars().all(self.allowed) {
-            return Err(format!("{} is no valid name; write {}", echo(text), self.rule));
+            return Err(format!("{} is not a valid name; write {}", echo(text), self.rule));
         }
         match (self.taken)(text) {
             Some(why) => Err(format!("{} {why}; choose another name", echo(text))),
@@ -108,7 +109,7 @@ impl Kind for Name {
     }
 }
 
-/// Event types with `*` for any run of characters.
+/// Value type for an event type pattern, in which `*` matches any sequence of characters.
 pub(super) struct TypePattern;
 
 impl Kind for TypePattern {
@@ -130,7 +131,7 @@ impl Kind for TypePattern {
     }
 }
 
-/// An MQTT topic filter (MQTT 5.0 §4.7), not a shared subscription.
+/// Value type for an MQTT topic filter (MQTT 5.0 §4.7). Shared subscriptions are rejected.
 pub(super) struct TopicFilter;
 
 impl Kind for TopicFilter {
@@ -143,10 +144,10 @@ impl Kind for TopicFilter {
     fn text(&self, text: &str) -> Result<String, String> {
         let wrong = match Filter::parse(text) {
             Ok(filter) if filter.group().is_none() => return Ok(text.to_owned()),
-            Ok(_) => "shared subscriptions are not taken here".to_owned(),
+            Ok(_) => "shared subscriptions are not allowed here".to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(format!("{} is no topic filter: {wrong}; write {}", echo(text), self.takes()))
+        Err(format!("{} is not a valid topic filter: {wrong}; write {}", echo(text), self.takes()))
     }
 
     fn show(&self, value: &String) -> Option<String> {

@@ -1,9 +1,10 @@
-//! A pushed document over the gateway's own file: what it may set, and the configuration that comes out. [pure]
+//! Overlays a pushed document on the local configuration and restricts which keys it may set. [pure]
 //!
-//! A document holds whole keys: a key that it has replaces the gateway's own, and so does each of `[[lane]]`,
-//! `[[mapping]]`, `[[bridge]]` and `[[inference]]` as a whole; what it does not name stays as the gateway's own file and variables say.
-//! It can never remove the way to receive configuration: who the gateway is, where it listens, whom it trusts and where
-//! its data lies are [`Rule`]d out here, and so is an uplink without an address.
+//! Each key in the document replaces the local value. `[[lane]]`, `[[mapping]]`, `[[bridge]]` and `[[inference]]` are
+//! each replaced as a whole. All other keys keep the values from the local file and environment.
+//!
+//! A document must never cut the gateway off from further configuration. A [`Rule`] per section therefore protects the
+//! gateway's identity, listeners, trusted keys and data directory, and an uplink without addresses is rejected.
 
 use std::collections::BTreeSet;
 
@@ -15,103 +16,101 @@ use super::edge::EdgeConfig;
 use super::env::Env;
 use super::kinds::{Count, Instant, Optional};
 use super::problem::{ConfigErrors, Problem, Warning};
-use super::reader::{FilesAre, OtherMode, Reader, bare};
+use super::reader::{OtherMode, Reader, bare};
+use super::renamed::{current_name, spellings};
 use super::table::{Section, key, section, variable};
 use tidegate_common::event::time::Timestamp;
 
-/// Largest document: with its signature, in base64, and with an assignment it must fit into one inbox message (1 MiB).
+/// Maximum size of a pushed document. Base64-encoded, with its signature and an assignment, it must fit into one 1 MiB
+/// inbox message.
 pub const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 
-/// Largest version: what every JSON reader keeps exact (RFC 8259 §6).
+/// Maximum document version: the largest integer that every JSON parser represents exactly (RFC 8259 §6).
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
 
 section! {
-    /// `[document]`: what a document says of itself. `tidegate config sign` writes it at its end.
+    /// `[document]`: metadata of a pushed document. `tidegate config sign` appends this section.
     "document" => Header {
-        /// Version of the document: grows with every change.
+        /// Version of the document, which increases with every change.
         version: Option<u64> = None, key(Optional(Count(1, VERSION_MAX))).example("12");
-        /// When gateways no longer take it.
+        /// Time after which gateways reject the document.
         expires: Option<Timestamp> = None, key(Optional(Instant)).example("2027-01-31T12:00:00Z");
     }
 }
 
-/// What a document may set of a section.
+/// The keys of a section that a pushed document may set.
 #[derive(Debug)]
 enum Rule {
-    /// Everything.
     All,
-    /// Everything but these keys.
     Except(&'static [&'static str]),
-    /// These keys alone.
     Only(&'static [&'static str]),
-    /// Nothing.
     Never,
 }
 
-/// Every section of `edge.toml` (a test compares).
+/// The rule for each section of `edge.toml`. A test checks that no section is missing.
 const RULES: [(&str, Rule); 18] = [
-    // Who the gateway is and where its data lies: all that was promised hangs on it.
+    // All delivery guarantees depend on the gateway's identity and data directory.
     ("node", Rule::Never),
-    // Whom the gateway trusts: only by hand, or by a keyring that a root key has signed.
+    // Trusted keys change only by a local edit or through a keyring signed with a root key.
     ("downlink", Rule::Never),
-    // Nothing central makes a gateway run a program, or takes its disk.
+    // The cloud must not be able to run programs on a gateway or fill its disk.
     ("models", Rule::Never),
     ("model", Rule::Never),
-    // Devices and local tools know these addresses.
+    // Devices and local tools depend on these addresses.
     ("http", Rule::Except(&["listen", "tls_listen"])),
     ("mqtt", Rule::Except(&["listen", "tls_listen", "ws_listen", "wss_listen"])),
     ("tls", Rule::All),
     ("identity", Rule::All),
     ("mapping", Rule::All),
     ("bridge", Rule::All),
-    // It adds attributes and alarms; the models themselves have signatures of their own.
+    // Inference only adds attributes and alarms, and the models have their own signatures.
     ("inference", Rule::All),
     ("commands", Rule::All),
-    // How much, not what: that is the programs' own.
+    // These keys only set limits and do not touch the programs' data.
     ("state", Rule::All),
-    // Its keys lie on the gateway.
+    // The encryption keys exist only on the gateway.
     ("outbox", Rule::Except(&["key_file"])),
     ("lane", Rule::All),
-    // The inbox is a topic of the tenant: a gateway sent elsewhere would deliver, and never hear again.
+    // The inbox topic belongs to the tenant: with another tenant, the gateway would deliver events but never receive
+    // configuration again.
     ("uplink", Rule::Except(&["tenant"])),
     ("trace", Rule::All),
-    // The format belongs to whatever collects the log on the site.
+    // The log format must suit the site's log collector.
     ("log", Rule::Only(&["level"])),
 ];
 
-/// Keys that exclude each other: a document that sets one takes the gateway's own other one away.
+/// Pairs of mutually exclusive keys. A document that sets one of them removes the other from the local configuration.
 const ALTERNATIVES: [(&str, [&str; 2]); 1] = [("uplink", ["token", "token_file"])];
 
-/// A configuration with a document in effect.
+/// The result of overlaying a pushed document on the local configuration.
 #[derive(Clone, Debug)]
 pub struct Overlaid {
-    /// The configuration.
     pub config: EdgeConfig,
-    /// What the document says of itself.
+    /// The document's version and expiry time.
     pub header: Header,
-    /// The keys that the document has, as `section.key`; of `[[lane]]` and the like `section` alone.
+    /// The keys that the document sets, as `section.key` with current key names, or only `section` for arrays of
+    /// tables such as `[[lane]]`.
     pub sets: BTreeSet<String>,
-    /// What should be known although it is used.
+    /// Problems that do not prevent the configuration from being used.
     pub warnings: Vec<Warning>,
 }
 
-/// A document: its text under the name that errors give it.
+/// The TOML text of a pushed document and the name used for it in error messages.
 #[derive(Clone, Copy)]
 pub struct Pushed<'t> {
-    /// File name, or where it came from.
+    /// The file name or another description of the document's origin.
     pub name: &'t str,
-    /// TOML.
     pub text: &'t str,
 }
 
 impl Header {
-    /// What `text` says of itself, whatever else is in it.
+    /// Parses only the `[document]` section of `text`, ignoring all other sections.
     pub fn of(name: &str, text: &str) -> Result<Self, ConfigErrors> {
         let document = Document::new(name, text.to_owned());
         let mut root = document.parse().map_err(ConfigErrors::new)?;
         let own = root.remove_entry(Self::NAME);
         let root: DeTable<'_> = own.into_iter().collect();
-        // No variable may change what was signed.
+        // Environment variables must not override signed metadata.
         let env = Env::empty();
         let mut reader = Reader::new(&document, &root, &env);
         let header = reader.section();
@@ -120,18 +119,18 @@ impl Header {
     }
 }
 
-/// Where the paths of a configuration count.
+/// Whether the files that a configuration names are on this machine and can be checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckedOn {
-    /// The gateway itself: files that are named must be there.
+    /// The configuration is for this machine, so the files that it names must exist.
     Gateway,
-    /// Another machine, without any gateway's file: the files that are named are somewhere else, and what the document
-    /// leaves out is unknown.
+    /// The configuration is for another machine. Named files are not checked, and keys that a document omits are
+    /// unknown.
     Elsewhere,
 }
 
-/// The document over a gateway that says nothing of itself: what can be known of it without any gateway's file. Nothing
-/// is said about the gateway's own part.
+/// Validates a pushed document against the defaults, without any gateway's local file. Only warnings about the document
+/// itself are returned.
 pub fn check_alone(document: Pushed<'_>) -> Result<Overlaid, ConfigErrors> {
     let nothing = Document::new("", String::new());
     let mut overlaid = read(nothing, document, &Env::empty(), CheckedOn::Elsewhere)?;
@@ -139,7 +138,7 @@ pub fn check_alone(document: Pushed<'_>) -> Result<Overlaid, ConfigErrors> {
     Ok(overlaid)
 }
 
-/// Reads `base` with `document` over it, by the same rules as a gateway's own file.
+/// Overlays `document` on `base` and validates the result like a local configuration.
 pub(super) fn read(
     base: Document,
     document: Pushed<'_>,
@@ -160,16 +159,12 @@ pub(super) fn read(
         problems.extend_from_slice(errors.problems());
         Header::default()
     });
-    let files = match checked_on {
-        CheckedOn::Gateway => FilesAre::Here,
-        CheckedOn::Elsewhere => FilesAre::Elsewhere,
-    };
-    let reader = Reader::new(&both, &root, env).files(files).saying(problems, warnings);
+    let reader = Reader::new(&both, &root, env).files(checked_on).saying(problems, warnings);
     let (config, warnings) = EdgeConfig::read_by(reader, env)?;
     Ok(Overlaid { config, header, sets, warnings })
 }
 
-/// Both tables as one, with what is wrong about the document as such.
+/// The merged TOML table of the local file and the document, with the problems found while merging.
 struct Merged<'d> {
     root: DeTable<'d>,
     sets: BTreeSet<String>,
@@ -182,7 +177,7 @@ fn merge<'d>(both: &'d Document, env: &Env) -> Result<Merged<'d>, ConfigErrors> 
     let pushed = both.parse_pushed().map_err(ConfigErrors::new)?.unwrap_or_default();
     let mut merged = Merged { root, sets: BTreeSet::new(), problems: Vec::new(), warnings: Vec::new() };
     if let Some((own, _)) = merged.root.remove_entry(Header::NAME) {
-        let text = "belongs in a pushed document; take it out of this file".to_owned();
+        let text = "belongs in a pushed document; remove it from this file".to_owned();
         merged.problems.push(Problem { place: both.place(own.span().start), key: Header::NAME.to_owned(), text });
     }
     for (name, value) in pushed {
@@ -192,11 +187,12 @@ fn merge<'d>(both: &'d Document, env: &Env) -> Result<Merged<'d>, ConfigErrors> 
         let rule = RULES.iter().find(|(section, _)| *section == name.get_ref());
         match (rule, value.into_parts()) {
             (Some((section, Rule::Never)), _) => merged.refuse(both, &name, (*section).to_owned()),
-            // What [[lane]] and the like hold has no keys of its own to keep.
+            // Plain tables are merged key by key. Arrays of tables are replaced as a whole below.
             (Some((section, rule)), (span, DeValue::Table(table))) => {
                 merged.section(both, env, (section, rule), Spanned::new(span, table), name);
             }
-            // Unknown sections and wrong shapes: the reader says what is wrong with them, and where.
+            // Arrays, unknown sections and wrong types are passed on, and the reader reports any errors with their
+            // location.
             (_, (span, value)) => {
                 merged.sets.insert(name.get_ref().to_string());
                 merged.root.remove(name.get_ref().as_ref());
@@ -207,7 +203,7 @@ fn merge<'d>(both: &'d Document, env: &Env) -> Result<Merged<'d>, ConfigErrors> 
     Ok(merged)
 }
 
-/// Takes a spanned value apart.
+/// Splits a spanned value into its span and its content.
 trait IntoParts<T> {
     fn into_parts(self) -> (std::ops::Range<usize>, T);
 }
@@ -230,13 +226,20 @@ impl<'d> Merged<'d> {
         name: Key<'d>,
     ) {
         let (span, table) = pushed.into_parts();
-        // The gateway's own table, unless it has something else under that name, which is an error anyway.
+        // Start from the local table. A local value of another type under this name is an error anyway.
         let mut own = match self.root.remove(section).map(IntoParts::into_parts) {
             Some((span, DeValue::Table(own))) => (span, own),
             _ => (span, DeTable::new()),
         };
+        // A pushed key replaces the local one under either name. Remove these before inserting anything, so that a
+        // document with both names keeps both, which the reader then rejects.
+        for key in table.keys().filter(|key| rule.allows(current_name(section, key.get_ref()))) {
+            for spelling in spellings(section, key.get_ref()) {
+                own.1.remove(spelling);
+            }
+        }
         for (key, value) in table {
-            let word: &str = key.get_ref();
+            let word: &str = current_name(section, key.get_ref());
             if !rule.allows(word) {
                 self.refuse(both, &key, format!("{section}.{}", bare(word)));
                 continue;
@@ -247,9 +250,12 @@ impl<'d> Merged<'d> {
                 self.problem(both, &value, "uplink.pulsar".to_owned(), text);
                 continue;
             }
-            let variable = variable(section, word);
-            if env.get(&variable).is_some() {
-                let text = format!("has no effect here: {variable} is set on this gateway, and a variable wins");
+            let overriding = spellings(section, word)
+                .into_iter()
+                .map(|spelling| variable(section, spelling))
+                .find(|name| env.get(name).is_some());
+            if let Some(variable) = overriding {
+                let text = format!("has no effect here: {variable} is set on this gateway and overrides it");
                 let place = both.place(value.span().start);
                 self.warnings.push(Warning(Problem { place, key: format!("{section}.{}", bare(word)), text }));
             }
@@ -257,7 +263,6 @@ impl<'d> Merged<'d> {
                 own.1.remove(other);
             }
             self.sets.insert(format!("{section}.{word}"));
-            own.1.remove(word);
             own.1.insert(key, value);
         }
         self.root.insert(name, Spanned::new(own.0, DeValue::Table(own.1)));
@@ -265,7 +270,7 @@ impl<'d> Merged<'d> {
 
     fn refuse(&mut self, both: &Document, at: &Key<'_>, key: String) {
         let text =
-            "is the gateway's own: a pushed document cannot set it; take it out, or change it in the gateway's file";
+            "is a local setting that a pushed document cannot change; remove it, or change it in the gateway's local configuration";
         self.problem(both, at, key, text.to_owned());
     }
 

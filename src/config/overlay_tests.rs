@@ -1,4 +1,4 @@
-//! Tests of documents over a gateway's own file.
+//! Tests merging pushed documents over the local configuration.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ use super::*;
 use crate::devices::Mqtt;
 use crate::edge::Http;
 
-/// A gateway's own file with all that a document must not touch.
+/// Returns a local configuration with every setting that a document must not change.
 fn own() -> String {
     let key = |n: u8| show_public_key(&[n; 32]);
     format!(
@@ -17,7 +17,7 @@ fn own() -> String {
          [http]\nlisten = \"127.0.0.1:8001\"\nmax_batch = 77\n\
          [mqtt]\nlisten = \"127.0.0.1:8002\"\nws_listen = \"127.0.0.1:8003\"\n\
          [uplink]\npulsar = [\"pulsar://own\"]\ntenant = \"own\"\ntoken_file = \"/token\"\nwindow = \"8MiB\"\n\
-         [downlink]\nroots = [\"{}\"]\nartefact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\nrevoked = [\"0123456789abcdef\"]\n\
+         [downlink]\nroot_keys = [\"{}\"]\nartifact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\nrevoked = [\"0123456789abcdef\"]\n\
          [log]\nformat = \"json\"\n[[lane]]\nname = \"own\"\n",
         key(2),
         key(3),
@@ -48,7 +48,7 @@ fn what_a_document_names_is_replaced_and_the_rest_stays() {
         (config.uplink.pulsar.as_slice(), config.uplink.window),
         (["pulsar+ssl://new:6651".to_owned()].as_slice(), 8 << 20)
     );
-    // One of two that exclude each other takes the place of the other.
+    // Setting one of two mutually exclusive keys replaces the other.
     assert_eq!(
         (config.uplink.token.map(|t| t.reveal().to_owned()).as_deref(), config.uplink.token_file),
         (Some("abc"), None)
@@ -59,7 +59,7 @@ fn what_a_document_names_is_replaced_and_the_rest_stays() {
     assert_eq!(overlaid.header.expires.map(|time| time.to_string()).as_deref(), Some("2027-01-31T11:00:00Z"));
     let sets: Vec<&str> = overlaid.sets.iter().map(String::as_str).collect();
     assert_eq!(sets, ["http.max_body", "lane", "log.level", "uplink.pulsar", "uplink.token"]);
-    // Nothing: the gateway's own file.
+    // An empty document yields the local configuration.
     let nothing = over("").unwrap();
     let (alone, _) = EdgeConfig::read(&Document::new("edge.toml", own()), &Env::empty()).unwrap();
     assert_eq!(nothing.config.effective(), alone.effective());
@@ -67,13 +67,13 @@ fn what_a_document_names_is_replaced_and_the_rest_stays() {
 
 #[test]
 fn what_is_the_gateways_own_is_refused_with_its_line() {
-    let own = "is the gateway's own: a pushed document cannot set it; take it out, or change it in the gateway's file";
+    let own = "is a local setting that a pushed document cannot change; remove it, or change it in the gateway's local configuration";
     for (text, place) in [
         ("[node]\nid = \"x\"", "pushed.toml:1:2: node"),
         ("node.data_dir = \"x\"", "pushed.toml:1:1: node"),
         ("[[node]]", "pushed.toml:1:3: node"),
         ("downlink = 1", "pushed.toml:1:1: downlink"),
-        ("[downlink]\nroots = []", "pushed.toml:1:2: downlink"),
+        ("[downlink]\nroot_keys = []", "pushed.toml:1:2: downlink"),
         ("[http]\nmax_batch = 1\nlisten = \"0.0.0.0:1\"", "pushed.toml:3:1: http.listen"),
         ("[http]\n\"listen\" = \"0.0.0.0:1\"", "pushed.toml:2:1: http.listen"),
         ("[http]\ntls_listen = \"0.0.0.0:1\"", "pushed.toml:2:1: http.tls_listen"),
@@ -91,10 +91,10 @@ fn mistakes_in_a_document_have_its_line_and_those_in_the_file_theirs() {
     for (text, error) in [
         ("[http]\n\nmax_bach = 1", "pushed.toml:3:1: http.max_bach: there is no such key; did you mean \"max_batch\"?"),
         ("[uplnk]\n", "pushed.toml:1:2: uplnk: there is no such section; did you mean [uplink]?"),
-        ("[pulsar]\n", "pushed.toml:1:2: pulsar: belongs in cloud.toml; take it out of this file"),
+        ("[pulsar]\n", "pushed.toml:1:2: pulsar: belongs in cloud.toml; remove it from this file"),
         (
             "x = 1",
-            "pushed.toml:1:1: x: stands outside of all sections; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
+            "pushed.toml:1:1: x: is outside of any section; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
         ),
         (
             "[uplink]\nwindow = \"1KiB\"",
@@ -107,11 +107,11 @@ fn mistakes_in_a_document_have_its_line_and_those_in_the_file_theirs() {
         ("http = 1", "pushed.toml:1:8: http: is a section; write [http] and its keys below"),
         (
             "[lane]\nname = \"a\"",
-            "pushed.toml:1:1: lane: can be there several times; write [[lane]] with double brackets",
+            "pushed.toml:1:1: lane: is an array of tables; write [[lane]] with double brackets",
         ),
         (
             "[[lane]]\nname = \"a\"\ntypes = [\"x\"]",
-            "pushed.toml:3:9: lane.types: no lane takes what the others leave; add a last [[lane]] with a name and without types",
+            "pushed.toml:3:9: lane.types: no lane receives the remaining event types; add a last [[lane]] with a name and without types",
         ),
         (
             "[document]\nversion = 0",
@@ -123,11 +123,11 @@ fn mistakes_in_a_document_have_its_line_and_those_in_the_file_theirs() {
         ),
         (
             "[document]\nexpires = \"soon\"",
-            "pushed.toml:2:11: document.expires: \"soon\" is no time; write a time with its offset such as 2027-01-31T12:00:00Z",
+            "pushed.toml:2:11: document.expires: \"soon\" is not a valid time; write a time with its offset such as 2027-01-31T12:00:00Z",
         ),
         (
             "[log]\nlevel = ",
-            "pushed.toml:2:9: is no valid TOML: the value after = is missing\n  |\n2 | level = \n  |         ^",
+            "pushed.toml:2:9: is not valid TOML: the value after = is missing\n  |\n2 | level = \n  |         ^",
         ),
     ] {
         assert_eq!(over(text).unwrap_err(), [error], "{text}");
@@ -150,12 +150,12 @@ fn a_variable_of_the_gateway_wins_and_that_is_said() {
     let warnings: Vec<String> = overlaid.warnings.iter().map(ToString::to_string).collect();
     assert!(
         warnings.iter().any(|w| w
-            == "pushed.toml:2:10: uplink.window: has no effect here: TIDEGATE_UPLINK_WINDOW is set on this gateway, and a variable wins"),
+            == "pushed.toml:2:10: uplink.window: has no effect here: TIDEGATE_UPLINK_WINDOW is set on this gateway and overrides it"),
         "{warnings:?}"
     );
 }
 
-/// Files named in a document are the gateway's: they are looked at there and nowhere else.
+/// Paths in a document refer to the gateway's file system, so only the gateway checks them.
 #[test]
 fn files_are_looked_at_on_the_gateway_only() {
     let document =
@@ -167,12 +167,12 @@ fn files_are_looked_at_on_the_gateway_only() {
     assert!(errors.to_string().starts_with("p:3:11: uplink.ca_file: /nowhere/ca.pem cannot be read"), "{errors}");
 }
 
-/// A rule between a key of the document and one that it leaves out to the gateway cannot be judged without the gateway.
+/// A rule that involves both a document key and a local key can only be checked on the gateway.
 #[test]
 fn what_the_gateway_may_say_is_no_mistake_of_the_document() {
     let alone = |text| check_alone(Pushed { name: "p", text });
     let warnings = |text| -> Vec<String> { alone(text).unwrap().warnings.iter().map(ToString::to_string).collect() };
-    let says = "unless the gateway's own file says otherwise: ";
+    let says = "unless the gateway's local configuration resolves it: ";
     for (text, warning) in [
         ("[tls]\ncertificate_file = \"/c\"", "p:2:20: tls.certificate_file: "),
         ("[uplink]\nwindow = \"64KiB\"", "p:2:10: uplink.window: "),
@@ -204,7 +204,7 @@ fn every_section_and_every_address_has_its_rule() {
     }
 }
 
-/// What a document can say: right, wrong and forbidden, on one line.
+/// Generates one valid, invalid or forbidden line of a document.
 fn said() -> impl Strategy<Value = String> {
     let right = prop::sample::select(vec![
         "http.max_batch = 5",
@@ -235,7 +235,7 @@ fn said() -> impl Strategy<Value = String> {
         "\"http\".'listen' = \"1.2.3.4:5\"",
         "mqtt.listen = \"off\"",
         "mqtt.ws_listen = \"off\"",
-        "downlink.roots = []",
+        "downlink.root_keys = []",
         "downlink.revoked = []",
         "downlink = {}",
         "uplink.tenant = \"evil\"",
@@ -248,8 +248,8 @@ fn said() -> impl Strategy<Value = String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
-    /// Whatever a document says: it is refused with its own lines, or the gateway stays who it is, where it listens, and
-    /// whom it trusts.
+    /// Any document is either rejected with errors at its own lines, or leaves the gateway's identity, listeners and
+    /// trusted keys unchanged.
     #[test]
     fn a_document_never_takes_the_way_to_receive_configuration(lines in prop::collection::vec(said(), 0..8)) {
         let text = lines.join("\n");
@@ -271,7 +271,7 @@ proptest! {
         }
     }
 
-    /// A damaged document is refused in words.
+    /// A corrupt document is rejected with a readable error.
     #[test]
     fn a_damaged_document_is_refused_in_words(cut in any::<prop::sample::Index>(), length in 0_usize..30, put in "[\\[\\]{}=\"'#.,\\n\\\\a-zA-Z0-9ü ]{0,12}") {
         let text = "[http]\nmax_body = \"8MiB\"\n[uplink]\npulsar = [\"pulsar+ssl://new\"]\n[[lane]]\nname = \"a\"\n[document]\nversion = 1\n";

@@ -1,4 +1,4 @@
-//! A gateway's own file as it was read: alone, and with pushed documents over it.
+//! The gateway's local configuration, on which pushed documents can be overlaid.
 
 use std::path::Path;
 
@@ -8,8 +8,10 @@ use super::env::Env;
 use super::overlay::{self, CheckedOn, Overlaid, Pushed};
 use super::problem::{ConfigErrors, Warning};
 
-/// What the gateway's own file said when it was read last. A document is laid over this text and not over the file, which
-/// somebody may be writing just now; and going back to it needs no file at all.
+/// A snapshot of the local configuration file and environment as last loaded.
+///
+/// Documents are overlaid on this snapshot because the file may be in the middle of an edit. Reverting to the snapshot
+/// needs no file access.
 #[derive(Clone)]
 pub struct OwnFile {
     document: Document,
@@ -19,7 +21,8 @@ pub struct OwnFile {
 }
 
 impl OwnFile {
-    /// Reads `path` (without one: the defaults) and what `env` overrides. It must be right alone.
+    /// Loads `path`, or the defaults if there is no path, and applies the overrides in `env`. The result must be valid
+    /// without any pushed document.
     pub fn load(path: Option<&Path>, env: Env) -> Result<Self, ConfigErrors> {
         Self::of(Document::load(path)?, env)
     }
@@ -29,23 +32,22 @@ impl OwnFile {
         Ok(Self { document, env, config, warnings })
     }
 
-    /// Alone.
+    /// Returns the local configuration without any pushed document.
     pub fn alone(&self) -> &EdgeConfig {
         &self.config
     }
 
-    /// What should be known of it although it is used.
     pub fn warnings(&self) -> &[Warning] {
         &self.warnings
     }
 
-    /// With `document` over it. Looks at the files that are named.
+    /// Overlays `document` and validates the result, including the files that it names.
     pub fn with(&self, document: Pushed<'_>) -> Result<Overlaid, ConfigErrors> {
         overlay::read(self.document.clone(), document, &self.env, CheckedOn::Gateway)
     }
 }
 
-/// No text: it may hold a token.
+/// Omits the file's text, which may contain a token.
 impl std::fmt::Debug for OwnFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("OwnFile").field("node", &self.config.node.id).finish_non_exhaustive()

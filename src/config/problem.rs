@@ -1,32 +1,27 @@
-//! What is said about a configuration: where, which key, what is wrong, what to write instead.
+//! Configuration errors and warnings, each with a location, a key, a message and a remedy.
 
 use std::fmt;
 
-/// Most errors shown of one file; a file with more is not the file that was meant.
+/// Maximum number of errors displayed. More than that usually means that the wrong file was given.
 const SHOWN_MAX: usize = 50;
 
-/// Where something was written. The order is the order of reports.
+/// The origin of a configuration value. Problems are reported in the sort order of this type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// At a line and column, both from 1, the column in characters.
+    /// A position in a file. Line and column start at 1, and columns count characters.
     At {
-        /// The file as it was named.
         file: String,
-        /// Line.
         line: usize,
-        /// Column.
         column: usize,
     },
-    /// In a file, nowhere in particular.
+    /// A file as a whole.
     File(String),
-    /// In an environment variable.
     Variable(String),
-    /// Nowhere: a default.
+    /// A built-in default value.
     Default,
 }
 
 impl Place {
-    /// Whether it is in `file`.
     pub fn is_in(&self, file: &str) -> bool {
         matches!(self, Self::At { file: at, .. } | Self::File(at) if at == file)
     }
@@ -43,14 +38,13 @@ impl fmt::Display for Place {
     }
 }
 
-/// One error or warning.
+/// One configuration error or warning.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
-    /// Where.
     pub place: Place,
-    /// `section.key`; empty where there is none.
+    /// The affected key as `section.key`, or empty if the problem is not about one key.
     pub key: String,
-    /// What is wrong; what to write instead.
+    /// The description of the problem, followed by the remedy.
     pub text: String,
 }
 
@@ -64,7 +58,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Something an operator should know although the configuration is used.
+/// A problem that is reported but does not prevent the configuration from being used.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Warning(pub Problem);
 
@@ -74,7 +68,7 @@ impl fmt::Display for Warning {
     }
 }
 
-/// Everything that is wrong with a configuration, in the order of the file; one line each.
+/// All errors of a configuration in file order, displayed one per line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigErrors {
     problems: Vec<Problem>,
@@ -88,17 +82,17 @@ impl ConfigErrors {
         Self { problems, may_pass: false }
     }
 
-    /// The same of files that cannot be used now, and of nothing else.
+    /// Creates transient errors, for a configuration whose only problems are files that are currently unusable.
     pub(super) fn of_files(problems: Vec<Problem>) -> Self {
         Self { may_pass: true, ..Self::new(problems) }
     }
 
-    /// Whether it may pass without anybody editing the configuration: a disk is mounted late, a file is just being written.
+    /// Returns whether the errors may disappear without a configuration change, for example once a disk is mounted or a
+    /// file is fully written.
     pub fn may_pass(&self) -> bool {
         self.may_pass
     }
 
-    /// The errors one by one.
     pub fn problems(&self) -> &[Problem] {
         &self.problems
     }

@@ -1,4 +1,4 @@
-//! Reads sections out of a document and the environment, and collects everything that is wrong.
+//! Reads configuration sections from a TOML document and the environment, collecting all errors and warnings.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,17 +9,20 @@ use toml::de::{DeTable, DeValue};
 use super::document::Document;
 use super::env::Env;
 use super::kinds::{Fault, Kind, echo};
+use super::overlay::CheckedOn;
 use super::problem::{ConfigErrors, Place, Problem, Warning};
+use super::renamed::{RENAMED, both_names_error, current_name, old_name, old_name_warning};
 use super::suggest::closest;
 use super::table::{Section, Spec, variable};
 
-/// Most tables of one array (`[[lane]]`, `[[sink]]`): each of them costs memory and connections.
+/// Maximum number of tables in an array such as `[[lane]]` or `[[sink]]`, because each one needs memory and
+/// connections.
 const TABLES_MAX: usize = 32;
 
-/// Most unknown keys that are listed of one table: enough to say that it is the wrong file.
+/// Maximum number of unknown keys reported per table, which bounds the work for a wrong file.
 const UNKNOWN_MAX: usize = 1000;
 
-/// Sections and keys of earlier versions that have no effect any more, each with a warning. Files that have them are still accepted.
+/// Obsolete keys as (section, key, warning). They are accepted with a warning so that older files still load.
 const RETIRED: [(&str, &str, &str); 1] =
     [("mqtt", "max_subscriptions", "has no effect any more: mqtt.max_state_bytes bounds all subscriptions; remove it")];
 
@@ -27,7 +30,7 @@ fn retired(is_it: impl Fn(&str, &str) -> bool) -> Option<String> {
     RETIRED.iter().find(|(section, key, _)| is_it(section, key)).map(|(.., text)| (*text).to_owned())
 }
 
-/// Names one key; in an array of tables with the table's index, which is not shown.
+/// Identifies a configuration key. For an array of tables it includes the table's index, which is not displayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct KeyPath {
     pub(super) section: &'static str,
@@ -51,33 +54,24 @@ impl fmt::Display for KeyPath {
     }
 }
 
-/// What the other mode knows, so that a key of it is recognised.
+/// The sections and variables of the other mode (edge or cloud), used to recognize settings that are in the wrong file.
 #[derive(Debug)]
 pub(super) struct OtherMode {
-    /// `cloud.toml` or `edge.toml`.
+    /// The other mode's file name, `cloud.toml` or `edge.toml`.
     pub(super) file: &'static str,
     pub(super) sections: &'static [&'static str],
     pub(super) variables: Vec<String>,
 }
 
-/// Where the files are that a configuration names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FilesAre {
-    /// On this machine: they are looked at.
-    Here,
-    /// On another one.
-    Elsewhere,
-}
-
-/// Reads one configuration.
+/// Reads one configuration and accumulates its errors and warnings.
 #[derive(Debug)]
 pub(super) struct Reader<'d> {
     document: &'d Document,
     root: &'d DeTable<'d>,
     env: &'d Env,
-    files: FilesAre,
+    files: CheckedOn,
     problems: Vec<Problem>,
-    /// So many of them are files that cannot be used now.
+    /// Number of entries in `problems` that are about files that are currently unusable.
     unusable_files: usize,
     warnings: Vec<Warning>,
     places: BTreeMap<KeyPath, Place>,
@@ -92,7 +86,7 @@ impl<'d> Reader<'d> {
             document,
             root,
             env,
-            files: FilesAre::Here,
+            files: CheckedOn::Gateway,
             problems: Vec::new(),
             unusable_files: 0,
             warnings: Vec::new(),
@@ -103,39 +97,38 @@ impl<'d> Reader<'d> {
         }
     }
 
-    /// Where the files are that the configuration names.
-    pub(super) fn files(self, files: FilesAre) -> Self {
+    /// Sets whether the files that the configuration names are checked.
+    pub(super) fn files(self, files: CheckedOn) -> Self {
         Self { files, ..self }
     }
 
-    /// With what was found before.
+    /// Starts with the errors and warnings that were found while merging a pushed document.
     pub(super) fn saying(self, problems: Vec<Problem>, warnings: Vec<Warning>) -> Self {
         Self { problems, warnings, ..self }
     }
 
-    /// How many problems there are so far.
     pub(super) fn problems_so_far(&self) -> usize {
         self.problems.len()
     }
 
-    /// Makes warnings of the problems from number `first` on that `may_be` says: the gateway's own file, which is not at
-    /// hand, may say otherwise.
+    /// Downgrades to warnings the errors from index `first` on that `may_be` selects. The gateway's local
+    /// configuration, which is not available here, may resolve them.
     pub(super) fn unless_the_gateway_says_otherwise(&mut self, first: usize, may_be: impl Fn(&Self, &Problem) -> bool) {
         let (softer, problems) = self.problems.split_off(first).into_iter().partition(|problem| may_be(self, problem));
         self.problems.extend::<Vec<_>>(problems);
         let soften = |problem: Problem| {
-            let text = format!("unless the gateway's own file says otherwise: {}", problem.text);
+            let text = format!("unless the gateway's local configuration resolves it: {}", problem.text);
             Warning(Problem { text, ..problem })
         };
         self.warnings.extend(Vec::into_iter(softer).map(soften));
     }
 
-    /// Whether the files that the configuration names can be looked at.
+    /// Returns whether the files that the configuration names are on this machine.
     pub(super) fn files_are_here(&self) -> bool {
-        self.files == FilesAre::Here
+        self.files == CheckedOn::Gateway
     }
 
-    /// Reads the section `S`, which may be missing.
+    /// Reads the section `S`. Missing keys, or a missing section, get their defaults.
     pub(super) fn section<S: Section>(&mut self) -> S {
         let table = self.table(S::NAME);
         let mut fields = Fields { reader: self, section: S::NAME, index: None, table, known: Vec::new() };
@@ -153,14 +146,14 @@ impl<'d> Reader<'d> {
                 self.headers.insert((name, None), place);
                 return Some(table);
             }
-            DeValue::Array(_) => format!("is there only once; write [{name}] with single brackets"),
+            DeValue::Array(_) => format!("is not an array of tables; write [{name}] with single brackets"),
             _ => format!("is a section; write [{name}] and its keys below"),
         };
         self.problem_at(place, name.to_owned(), text);
         None
     }
 
-    /// Reads every table of the array `name` with `read`. `None`: there is no such array.
+    /// Reads each table of the array `name` with `read`. Returns `None` if the document has no such array.
     pub(super) fn tables<T>(
         &mut self,
         name: &'static str,
@@ -183,7 +176,7 @@ impl<'d> Reader<'d> {
         self.sections.push(name);
         let value = find(self.root, name)?;
         let DeValue::Array(array) = value.get_ref() else {
-            let text = format!("can be there several times; write [[{name}]] with double brackets");
+            let text = format!("is an array of tables; write [[{name}]] with double brackets");
             self.problem_at(self.document.place(value.span().start), name.to_owned(), text);
             return None;
         };
@@ -191,12 +184,12 @@ impl<'d> Reader<'d> {
         for (index, item) in array.iter().enumerate() {
             let place = self.document.place(item.span().start);
             if index == TABLES_MAX {
-                let text = format!("is there {} times; write at most {TABLES_MAX}", array.len());
+                let text = format!("occurs {} times; write at most {TABLES_MAX}", array.len());
                 self.problem_at(place, name.to_owned(), text);
                 break;
             }
             let DeValue::Table(table) = item.get_ref() else {
-                let text = format!("holds something that is no table; write [[{name}]] and its keys below");
+                let text = format!("contains a value that is not a table; write [[{name}]] and its keys below");
                 self.problem_at(place, name.to_owned(), text);
                 continue;
             };
@@ -206,48 +199,48 @@ impl<'d> Reader<'d> {
         Some(tables)
     }
 
-    /// Something is wrong with the value of `path`.
+    /// Records an error about the value of `path`.
     pub(super) fn wrong(&mut self, path: KeyPath, text: impl Into<String>) {
         let place = self.place_of(path);
         self.problem_at(place, path.to_string(), text.into());
     }
 
-    /// The file that `path` names cannot be used now.
+    /// Records a transient error: the file that `path` names is currently unusable.
     pub(super) fn unusable(&mut self, path: KeyPath, text: impl Into<String>) {
         self.wrong(path, text);
         self.unusable_files += 1;
     }
 
-    /// Something about the value of `path` should be known.
+    /// Records a warning about the value of `path`.
     pub(super) fn warn(&mut self, path: KeyPath, text: impl Into<String>) {
         let place = self.place_of(path);
         self.warnings.push(Warning(Problem { place, key: path.to_string(), text: text.into() }));
     }
 
-    /// Whether `path` was set, in the file or in the environment.
+    /// Returns whether `path` was set explicitly, in the file or in the environment.
     pub(super) fn is_set(&self, path: KeyPath) -> bool {
         self.places.contains_key(&path)
     }
 
-    /// Whether the file has the section `S`.
+    /// Returns whether the document contains the section `S`.
     pub(super) fn is_there<S: Section>(&self) -> bool {
         find(self.root, S::NAME).is_some()
     }
 
-    /// Whether something is wrong with `path` itself: its value is a stand-in then, and rules that
-    /// compare it with others would only confuse.
+    /// Returns whether `path` already has an error. Its value is then only the default, so cross-key checks should skip
+    /// it.
     pub(super) fn is_wrong(&self, path: KeyPath) -> bool {
         let name = path.to_string();
         self.problems.iter().any(|problem| problem.key == name)
     }
 
-    /// Whether something is wrong anywhere in the section `S`.
+    /// Returns whether any key of the section `S` has an error.
     pub(super) fn is_wrong_in<S: Section>(&self) -> bool {
         let in_section = |key: &str| key.split('.').next() == Some(S::NAME);
         self.problems.iter().any(|problem| in_section(&problem.key))
     }
 
-    /// The configuration, if nothing is wrong with it.
+    /// Reports unknown sections and variables, then returns `config` with the warnings, or all errors if there are any.
     pub(super) fn finish<C>(mut self, config: C, other: &OtherMode) -> Result<(C, Vec<Warning>), ConfigErrors> {
         self.unknown_sections(other);
         self.unknown_variables(other);
@@ -275,6 +268,15 @@ impl<'d> Reader<'d> {
         self.problems.push(Problem { place, key, text });
     }
 
+    /// Reports a setting that uses the old name of `new`: an error if `new` is set in the same source, else a warning.
+    fn report_old_name(&mut self, place: Place, key: String, new: &str, new_is_set: bool) {
+        if new_is_set {
+            self.problem_at(place, key, both_names_error(new));
+        } else {
+            self.warnings.push(Warning(Problem { place, key, text: old_name_warning(new) }));
+        }
+    }
+
     fn unknown_sections(&mut self, other: &OtherMode) {
         let unknown = self.root.iter().filter(|(key, _)| !self.sections.contains(&key.get_ref().as_ref()));
         for (key, value) in unknown.take(UNKNOWN_MAX) {
@@ -282,10 +284,10 @@ impl<'d> Reader<'d> {
             let is_table = matches!(value.get_ref(), DeValue::Table(_) | DeValue::Array(_));
             let near = closest(name, self.sections.iter().copied());
             let text = match near {
-                _ if other.sections.contains(&name) => format!("belongs in {}; take it out of this file", other.file),
+                _ if other.sections.contains(&name) => format!("belongs in {}; remove it from this file", other.file),
                 Some(near) if is_table => format!("there is no such section; did you mean [{near}]?"),
                 _ if is_table => format!("there is no such section; there are [{}]", self.sections.join("], [")),
-                _ => format!("stands outside of all sections; put it below one of [{}]", self.sections.join("], [")),
+                _ => format!("is outside of any section; put it below one of [{}]", self.sections.join("], [")),
             };
             self.problems.push(Problem { place: self.document.place(key.span().start), key: bare(name), text });
         }
@@ -293,17 +295,18 @@ impl<'d> Reader<'d> {
 
     fn unknown_variables(&mut self, other: &OtherMode) {
         for name in self.env.names() {
-            if self.variables.iter().chain(&other.variables).any(|known| known == name) {
+            let is_old_name = RENAMED.iter().any(|(section, old, _)| variable(section, old) == name);
+            if is_old_name || self.variables.iter().chain(&other.variables).any(|known| known == name) {
                 continue;
             }
             let arrays = ["LANE", "SINK", "CLUSTER"];
             let section = name.trim_start_matches(super::env::PREFIX).split('_').next().unwrap_or_default();
             let unknown = || match closest(name, self.variables.iter().map(String::as_str)) {
                 _ if arrays.contains(&section) => {
-                    format!("has no effect: [[{}]] is written in the file only", section.to_lowercase())
+                    format!("has no effect: [[{}]] can only be set in the file", section.to_lowercase())
                 }
                 Some(near) => format!("has no effect: there is no such key; did you mean {near}?"),
-                None => "has no effect: there is no such key; config/*.toml tells how variables are named".to_owned(),
+                None => "has no effect: there is no such key; see config/*.toml for how variables are named".to_owned(),
             };
             let text = retired(|section, key| variable(section, key) == name).unwrap_or_else(unknown);
             let place = Place::Variable(name.to_owned());
@@ -312,8 +315,9 @@ impl<'d> Reader<'d> {
     }
 }
 
-/// The keys of one table, taken out one by one. What does not depend on a key's kind has a function of its own: all else is
-/// compiled for each kind.
+/// Reads the keys of one TOML table and reports any that are left over.
+///
+/// Code that does not depend on the value type is kept in non-generic methods, so that it is compiled only once.
 pub(super) struct Fields<'r, 'd> {
     reader: &'r mut Reader<'d>,
     section: &'static str,
@@ -323,16 +327,16 @@ pub(super) struct Fields<'r, 'd> {
 }
 
 impl<'d> Fields<'_, 'd> {
-    /// The value of `key`: from the environment, else from the table, else `None`.
+    /// Returns the value of `key` from the environment, or else from the table. Returns `None` if it is unset or
+    /// invalid.
     pub(super) fn take<K: Kind>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
         self.known.push(key);
-        // Both are read, so that a mistake in the file shows even while a variable covers it.
+        // Parse both, so that an error in the file is reported even if a variable overrides the key.
         let of_file = self.table_value(key, spec);
         let of_env = self.env_value(key, spec);
         of_env.or(of_file)
     }
 
-    /// Whether the table has `key`.
     pub(super) fn has(&self, key: &str) -> bool {
         self.table.is_some_and(|table| find(table, key).is_some())
     }
@@ -352,7 +356,16 @@ impl<'d> Fields<'_, 'd> {
     }
 
     fn in_table(&mut self, key: &'static str) -> Option<&'d Spanned<DeValue<'d>>> {
-        let value = find(self.table?, key)?;
+        let table = self.table?;
+        let mut value = find(table, key);
+        if let Some(old) = old_name(self.section, key)
+            && let Some(old_value) = find(table, old)
+        {
+            let (place, new) = (self.reader.document.place(old_value.span().start), self.path(key).to_string());
+            self.reader.report_old_name(place, format!("{}.{old}", self.section), &new, value.is_some());
+            value = value.or(Some(old_value));
+        }
+        let value = value?;
         let (path, place) = (self.path(key), self.reader.document.place(value.span().start));
         self.reader.places.insert(path, place);
         Some(value)
@@ -373,33 +386,41 @@ impl<'d> Fields<'_, 'd> {
     }
 
     fn env_value<K: Kind>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
-        let read = self.in_env(key)?.map_err(str::to_owned).and_then(|text| spec.kind.text(text));
-        self.was_in_env(key, read.as_ref().err());
+        let (name, given) = self.in_env(key)?;
+        let read = given.map_err(str::to_owned).and_then(|text| spec.kind.text(text));
+        self.was_in_env(key, name, read.as_ref().err());
         read.ok()
     }
 
-    fn in_env(&mut self, key: &'static str) -> Option<Result<&'d str, &'static str>> {
+    /// Returns the name and value of the variable that sets `key`, under its current or its old name.
+    fn in_env(&mut self, key: &'static str) -> Option<(String, Result<&'d str, &'static str>)> {
         if self.index.is_some() {
             return None;
         }
-        let name = variable(self.section, key);
-        let given = self.reader.env.get(&name);
-        self.reader.variables.push(name);
+        let (env, name) = (self.reader.env, variable(self.section, key));
+        self.reader.variables.push(name.clone());
+        let mut given = env.get(&name).map(|value| (name.clone(), value));
+        if let Some(old) = old_name(self.section, key).map(|old| variable(self.section, old))
+            && let Some(old_value) = env.get(&old)
+        {
+            self.reader.report_old_name(Place::Variable(old.clone()), String::new(), &name, given.is_some());
+            given = given.or(Some((old, old_value)));
+        }
         given
     }
 
-    fn was_in_env(&mut self, key: &'static str, problem: Option<&String>) {
-        let (path, place) = (self.path(key), Place::Variable(variable(self.section, key)));
+    fn was_in_env(&mut self, key: &'static str, name: String, problem: Option<&String>) {
+        let (path, place) = (self.path(key), Place::Variable(name));
         match problem {
             Some(text) => self.reader.problem_at(place, path.to_string(), text.clone()),
             None => _ = self.reader.places.insert(path, place),
         }
     }
 
-    /// What is left in the table is unknown.
+    /// Reports the keys of the table that were not read as unknown or obsolete.
     fn finish(self) {
         let Some(table) = self.table else { return };
-        let unknown = table.keys().filter(|key| !self.known.contains(&key.get_ref().as_ref()));
+        let unknown = table.keys().filter(|key| !self.known.contains(&current_name(self.section, key.get_ref())));
         for key in unknown.take(UNKNOWN_MAX) {
             let name: &str = key.get_ref();
             let place = self.reader.document.place(key.span().start);
@@ -417,13 +438,13 @@ impl<'d> Fields<'_, 'd> {
     }
 }
 
-/// A name that someone else chose: long or odd ones are cut and escaped.
+/// Formats a user-supplied key name for a message. Long names and names with special characters are truncated and
+/// quoted.
 pub(super) fn bare(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     if name.len() <= 40 && !name.is_empty() && name.chars().all(plain) { name.to_owned() } else { echo(name) }
 }
 
-/// A key's value.
 fn find<'d>(table: &'d DeTable<'d>, name: &str) -> Option<&'d Spanned<DeValue<'d>>> {
     table.iter().find(|(key, _)| key.get_ref() == name).map(|(_, value)| value)
 }

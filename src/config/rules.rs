@@ -1,4 +1,4 @@
-//! Rules that both files share: names given twice, tokens, certificate files.
+//! Validation rules shared by `edge.toml` and `cloud.toml`: duplicate names, tokens and CA files.
 
 use std::fs::File;
 use std::io::Read;
@@ -9,25 +9,25 @@ use super::reader::{KeyPath, Reader};
 use super::secret::Secret;
 use super::table::Section;
 
-/// Largest certificate file: the public authorities together are about 220 KiB.
+/// Read limit for a CA file. The bundle of all public CAs has about 220 KiB.
 const CA_BYTES_MAX: u64 = 1 << 20;
 
-/// The keys of a section that has a token and authorities.
+/// The token and CA settings of a section that connects to a server, for validation.
 pub(super) struct Credentials<'c> {
     pub(super) token: Option<&'c Secret>,
     pub(super) token_file: Option<&'c Path>,
     pub(super) ca_file: Option<&'c Path>,
-    /// The URLs they are for.
+    /// The server URLs that these credentials are used for.
     pub(super) urls: Vec<&'c str>,
-    /// How such URLs begin without TLS, and with it.
+    /// The URL schemes without and with TLS.
     pub(super) schemes: [&'static str; 2],
-    /// What becomes of it while there is no token.
+    /// The consequence of a missing token, for the warning message.
     pub(super) without_token: &'static str,
-    /// A start does without the authorities as well, and reads them later.
+    /// Whether an unreadable CA file is only a warning, because the process starts without it and reads it later.
     pub(super) are_optional: bool,
 }
 
-/// `schemes` of Pulsar.
+/// Pulsar's URL schemes without and with TLS.
 pub(super) const PULSAR_SCHEMES: [&str; 2] = ["pulsar://", "pulsar+ssl://"];
 
 impl Credentials<'_> {
@@ -51,7 +51,7 @@ impl Credentials<'_> {
                 }
             }
             if !self.urls.is_empty() && self.urls.iter().all(|url| !url.starts_with(tls)) {
-                reader.warn(ca_key, format!("is not used: no address is {tls}; write {tls} to have TLS"));
+                reader.warn(ca_key, format!("is not used: no address is {tls}; write {tls} to use TLS"));
             }
         }
         let in_the_clear = |url: &&&str| url.starts_with(plain) && !is_loopback(url);
@@ -59,12 +59,13 @@ impl Credentials<'_> {
             && let Some(url) = self.urls.iter().find(in_the_clear)
         {
             let key = if self.token.is_some() { "token" } else { "token_file" };
-            reader.warn(KeyPath::of::<S>(key), format!("goes to {url} unencrypted; write {tls} to have TLS"));
+            reader.warn(KeyPath::of::<S>(key), format!("goes to {url} unencrypted; write {tls} to use TLS"));
         }
     }
 }
 
-/// Only a warning: a secret may be mounted after the gateway starts, and it is read at every connect.
+/// Warns if the token file is empty or unreadable. This is not an error, because the file may be mounted after startup
+/// and is read for every connection.
 fn check_token_file(key: KeyPath, path: &Path, without: &str, reader: &mut Reader<'_>) {
     let (mut first, file) = ([0_u8; 1], path.display());
     match File::open(path).and_then(|mut file| file.read(&mut first)) {
@@ -78,7 +79,7 @@ fn read_ca(path: &Path) -> Result<(), String> {
     let mut pem = Vec::new();
     File::open(path)
         .and_then(|file| file.take(CA_BYTES_MAX).read_to_end(&mut pem))
-        .map_err(|e| format!("cannot be read: {e}; give the path of a PEM file with the authority's certificate"))?;
+        .map_err(|e| format!("cannot be read: {e}; give the path of a PEM file with the CA certificate"))?;
     let marker = b"-----BEGIN CERTIFICATE-----";
     if pem.windows(marker.len()).any(|window| window == marker) {
         return Ok(());
@@ -86,13 +87,14 @@ fn read_ca(path: &Path) -> Result<(), String> {
     Err("holds no certificate in PEM form; it must have a line -----BEGIN CERTIFICATE-----".to_owned())
 }
 
-/// Whether `url` names this machine.
+/// Returns whether the host of `url` is a loopback address or `localhost`.
 pub(super) fn is_loopback(url: &str) -> bool {
     let host = url.split_once("://").map_or(url, |(_, rest)| rest);
     ["127.", "localhost:", "[::1]"].iter().any(|start| host.starts_with(start))
 }
 
-/// `name` of the tables of `S` must differ. (Where one was wrong, stand-ins would be compared.)
+/// Reports duplicate `name` values among the tables of `S`. Skipped if the section has errors, because invalid names
+/// were replaced by defaults.
 pub(super) fn names_differ<'n, S: Section>(names: impl IntoIterator<Item = &'n str>, reader: &mut Reader<'_>) {
     if reader.is_wrong_in::<S>() {
         return;
@@ -107,7 +109,7 @@ pub(super) fn names_differ<'n, S: Section>(names: impl IntoIterator<Item = &'n s
     }
 }
 
-/// Whether two listeners would want the same port. Port 0 lets the system choose.
+/// Returns whether two listen addresses conflict. Port 0 never conflicts, because the OS picks a free port.
 pub(super) fn collide(a: SocketAddr, b: SocketAddr) -> bool {
     let same_address = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
     a.port() != 0 && a.port() == b.port() && same_address

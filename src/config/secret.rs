@@ -1,16 +1,15 @@
-//! Values that must not be seen.
+//! A string wrapper that keeps secrets out of logs.
 
-/// A value that never appears in logs.
+/// A token or password whose `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Wraps `text`.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// The text itself, for the one place that sends it.
+    /// Returns the secret in plain text. Use it only to send or compare the secret.
     pub fn reveal(&self) -> &str {
         &self.0
     }

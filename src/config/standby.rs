@@ -1,4 +1,4 @@
-//! `uplink.standby`: further clusters, for when the one before cannot be reached. [pure]
+//! Parses `uplink.standby`, the list of Pulsar clusters for failover. [pure]
 
 use std::time::Duration;
 
@@ -7,31 +7,29 @@ use super::kinds::{Kind, quoted};
 use super::names::PULSAR_NAME;
 use super::urls::ServiceUrl;
 
-/// One address of a further cluster.
+/// One item of `uplink.standby`: a cluster name and one of its service URLs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standby {
-    /// The cluster's name.
     pub cluster: String,
-    /// A service URL of it.
     pub url: String,
 }
 
-/// A cluster that events may go to.
+/// A Pulsar cluster that the gateway can deliver to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
-    /// Its name, which is part of the producers' names there.
+    /// The cluster's name, which is part of the producer names on that cluster.
     pub name: String,
-    /// Its service URLs, tried in turn.
+    /// The cluster's service URLs, tried in turn.
     pub urls: Vec<String>,
 }
 
 impl Uplink {
-    /// What a cluster has confirmed so shortly before another one is used goes there as well.
+    /// Returns the period of confirmed events that are sent again after a failover, or zero without standby clusters.
     pub fn repeats(&self) -> Duration {
-        if self.standby.is_empty() { Duration::ZERO } else { self.repeat_last }
+        if self.standby.is_empty() { Duration::ZERO } else { self.failover_resend }
     }
 
-    /// All clusters, the preferred one first.
+    /// Returns the primary cluster followed by the standby clusters, in order of preference.
     pub fn clusters(&self) -> Vec<Cluster> {
         let mut clusters = vec![Cluster { name: self.cluster.clone(), urls: self.pulsar.clone() }];
         for Standby { cluster, url } in &self.standby {
@@ -44,7 +42,7 @@ impl Uplink {
     }
 }
 
-/// A [`Standby`]: the name, a space, the URL.
+/// Value type for a [`Standby`], written as the cluster name, a space and the URL.
 pub(super) struct StandbyUrl;
 
 impl Kind for StandbyUrl {
@@ -55,7 +53,7 @@ impl Kind for StandbyUrl {
     }
 
     fn text(&self, text: &str) -> Result<Standby, String> {
-        // Not repeated: a URL may have a password in it.
+        // The error does not quote the input, because a URL may contain a password.
         let (cluster, url) =
             text.trim().split_once(' ').ok_or_else(|| format!("has one word; write {}", self.takes()))?;
         Ok(Standby { cluster: PULSAR_NAME.text(cluster)?, url: ServiceUrl.text(url.trim())? })

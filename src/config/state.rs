@@ -1,4 +1,4 @@
-//! `[state]`: how much programs on the gateway may keep here.
+//! The `[state]` section: limits of the key-value store for programs on the gateway.
 
 use super::kinds::{Count, List, Size, Text};
 use super::table::{key, section};
@@ -8,16 +8,18 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 section! {
-    /// `[state]`: keys and values that programs keep here by Dapr's state calls (docs/dapr.md). Each has its own.
+    /// `[state]`: the key-value store that local programs use through Dapr's state API. Each program has its own keys.
+    /// See docs/dapr.md.
     "state" => State {
-        /// Names of the stores that there are; empty: every name is one.
+        /// Names of the state stores that programs may use. An empty list allows any name.
         stores: Vec<String> = Vec::new(), key(List(Text(256), 64)).example("[\"statestore\"]");
-        /// Most keys of all programs together. One credential leaves a quarter of them to others, and of `max_bytes`.
+        /// Maximum number of keys of all programs together. One credential may use up to three quarters of this limit
+        /// and of `max_bytes`.
         max_keys: usize = 100_000, key(Count(1, 10_000_000));
-        /// Largest value, in bytes.
+        /// Maximum size of one stored value.
         max_value: u64 = MIB, key(Size(KIB, 16 * MIB));
-        /// Most bytes of all keys and values together, which are in memory as well; a key counts 256 more. On disk
-        /// (node.data_dir/state) up to six times as much.
+        /// Maximum size of all keys and values together, counting 256 bytes of overhead per key. The data is held in
+        /// memory and takes up to six times as much disk space in node.data_dir/state.
         max_bytes: u64 = 16 * MIB, key(Size(64 * KIB, GIB));
     }
 }

@@ -1,8 +1,8 @@
-//! "Did you mean": the known word closest to a mistyped one. [pure]
+//! Finds the closest known word for "did you mean" suggestions. [pure]
 
-/// The word of `known` that `given` was probably meant to be.
+/// Returns the word in `known` with the smallest edit distance to `given`, if it is close enough to be a typo.
 pub(super) fn closest<'k>(given: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
-    // A third of the letters, at least one: "pot" is no mistyped "id".
+    // Allow edits for a third of the letters, but at least one, so that "pot" does not suggest "id".
     let far = (given.chars().count() / 3).max(1);
     known
         .into_iter()
@@ -12,12 +12,13 @@ pub(super) fn closest<'k>(given: &str, known: impl IntoIterator<Item = &'k str>)
         .map(|(_, word)| word)
 }
 
-/// Capitals and the choice between `-` and `_` are never what was meant to differ.
+/// Normalizes a word so that letter case and `-` versus `_` do not count as differences.
 fn plain(word: &str) -> Vec<char> {
     word.chars().map(|c| if c == '-' { '_' } else { c.to_ascii_lowercase() }).collect()
 }
 
-/// Edits (insert, remove, replace, swap of neighbours) from `a` to `b`: optimal string alignment.
+/// Returns the optimal string alignment distance: the number of insertions, deletions, substitutions and adjacent swaps
+/// from `a` to `b`.
 fn distance(a: &[char], b: &[char]) -> usize {
     let mut before_last: Vec<usize> = Vec::new();
     let mut last: Vec<usize> = (0..=b.len()).collect();

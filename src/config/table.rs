@@ -1,11 +1,12 @@
-//! The one table: `section!` writes a section's keys once, with doc comment, type, default, bounds
-//! and example. From it come the struct, its default, its reading with validation, the environment
-//! variables, the known keys and the generated file.
+//! The `section!` macro, which declares each key once with its documentation, type, default, bounds and example.
+//!
+//! The struct, its defaults, the validating parser, the environment variables and the generated file are all derived
+//! from that declaration.
 
 use super::kinds::Kind;
 use super::reader::Fields;
 
-/// How one key is read; see [`key`].
+/// The value type and options of one key, built with [`key`].
 pub(super) struct Spec<K: Kind> {
     pub(super) kind: K,
     pub(super) required: bool,
@@ -13,35 +14,35 @@ pub(super) struct Spec<K: Kind> {
     pub(super) default_note: Option<&'static str>,
 }
 
-/// A key that takes `kind`.
+/// Declares a key whose value is parsed by `kind`.
 pub(super) fn key<K: Kind>(kind: K) -> Spec<K> {
     Spec { kind, required: false, example: None, default_note: None }
 }
 
 impl<K: Kind> Spec<K> {
-    /// There is no default.
+    /// Makes the key mandatory.
     pub(super) fn required(self) -> Self {
         Self { required: true, ..self }
     }
 
-    /// What the generated file shows (TOML) where the default says too little.
+    /// Sets the TOML value that the generated file shows instead of the default.
     pub(super) fn example(self, toml: &'static str) -> Self {
         Self { example: Some(toml), ..self }
     }
 
-    /// The default in words, where it depends on the machine.
+    /// Describes the default in words, for defaults that cannot be shown as a fixed value.
     pub(super) fn default_note(self, words: &'static str) -> Self {
         Self { default_note: Some(words), ..self }
     }
 }
 
-/// One key as the generated file shows it.
+/// The description of one key for the generated file.
 #[derive(Debug)]
 pub(super) struct Key {
     pub(super) name: &'static str,
     pub(super) doc: Vec<&'static str>,
     pub(super) bounds: Option<String>,
-    /// The default as TOML; `None`: not set.
+    /// The default in TOML syntax, or `None` if the key is unset by default.
     pub(super) default: Option<String>,
     pub(super) default_note: Option<&'static str>,
     pub(super) example: Option<&'static str>,
@@ -67,45 +68,46 @@ impl Key {
     }
 }
 
-/// A section: a TOML table, or each table of an array of tables.
+/// A configuration section: a TOML table, or one element of an array of tables.
 pub(super) trait Section: Sized {
-    /// Its name in the file.
+    /// The section's name in the TOML file.
     const NAME: &'static str;
-    /// Its doc comment.
+    /// The lines of the section's doc comment, for the generated file.
     const DOC: &'static [&'static str];
 
-    /// All its keys, in the order of the table.
+    /// Returns the descriptions of all keys in declaration order.
     fn keys() -> Vec<Key>;
 
-    /// Reads it; what is missing or wrong becomes its default (and an error).
+    /// Reads the section. Missing and invalid keys get their defaults, and errors are recorded in `fields`.
     fn read(fields: &mut Fields<'_, '_>) -> Self;
 
-    /// The values as TOML; `None`: not set. Secrets are hidden.
+    /// Returns each key with its value in TOML syntax, or `None` if unset. Secrets are hidden.
     fn values(&self) -> Vec<(&'static str, Option<String>)>;
 
-    /// To tell the values from those of another section, secrets too, in the order of [`Self::values`]; never shown.
+    /// Returns the values for equality checks, in the order of [`Self::values`]. They include secrets and must never be
+    /// displayed.
     fn compared(&self) -> Vec<Option<String>>;
 
-    /// The values as a policy sees them; null: not set.
+    /// Returns the values as JSON for a Rego policy. Unset keys are null.
     fn json(&self) -> Vec<(&'static str, serde_json::Value)>;
 }
 
-/// The key's name without Rust's mark for reserved words.
+/// Strips the `r#` prefix from a raw identifier such as `r#type`.
 pub(super) fn plain(name: &'static str) -> &'static str {
     name.strip_prefix("r#").unwrap_or(name)
 }
 
-/// Names of the environment variables of a section.
+/// Returns the names of the environment variables for all keys of the section `S`.
 pub(super) fn variables_of<S: Section + Default>() -> Vec<String> {
     S::default().values().iter().map(|(key, _)| variable(S::NAME, key)).collect()
 }
 
-/// `TIDEGATE_HTTP_LISTEN` for `http.listen`.
+/// Returns the environment variable for a key, such as `TIDEGATE_HTTP_LISTEN` for `http.listen`.
 pub(super) fn variable(section: &str, key: &str) -> String {
     format!("{}{}_{}", super::env::PREFIX, section.to_uppercase(), key.to_uppercase())
 }
 
-/// The values of `now` that differ from those of `before`, as `section.key = value`.
+/// Returns the values in `now` that differ from `before`, formatted as `section.key = value`.
 pub(super) fn changes<S: Section>(now: &S, before: &S) -> Vec<String> {
     changed(S::NAME, now.values(), before.values())
 }
@@ -121,7 +123,7 @@ fn changed(section: &str, now: Vec<(&str, Option<String>)>, before: Vec<(&str, O
         .collect()
 }
 
-/// Writes a section's struct, `Default` and [`Section`].
+/// Defines a section's struct and implements `Default` and [`Section`] for it.
 macro_rules! section {
     (
         $(#[doc = $doc:literal])*

@@ -1,4 +1,4 @@
-//! What an operator sees: whole files with their exact messages.
+//! Loads whole configuration files and checks the exact messages that an operator sees.
 
 use super::document::Document;
 use super::edge::OnFull;
@@ -22,27 +22,27 @@ fn cloud(text: &str) -> Result<(CloudConfig, Vec<String>), Vec<String>> {
     }
 }
 
-/// Each bad file with exactly its errors.
+/// Invalid files, each with its exact errors.
 const BAD_EDGE: &[(&str, &[&str])] = &[
-    // Unknown things.
+    // Unknown keys and sections.
     (
         "[http]\nlistne = \"127.0.0.1:1\"",
         &["edge.toml:2:1: http.listne: there is no such key; did you mean \"listen\"?"],
     ),
     ("[log]\nfile = \"x\"", &["edge.toml:2:1: log.file: there is no such key; [log] has format, level"]),
     ("[uplnk]\ntenant = \"a\"", &["edge.toml:1:2: uplnk: there is no such section; did you mean [uplink]?"]),
-    ("[pulsar]\nservice = \"a\"", &["edge.toml:1:2: pulsar: belongs in cloud.toml; take it out of this file"]),
+    ("[pulsar]\nservice = \"a\"", &["edge.toml:1:2: pulsar: belongs in cloud.toml; remove it from this file"]),
     (
         "tenant = \"a\"",
         &[
-            "edge.toml:1:1: tenant: stands outside of all sections; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
+            "edge.toml:1:1: tenant: is outside of any section; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
         ],
     ),
-    // Wrong shapes.
-    ("[[http]]\nmax_batch = 1", &["edge.toml:1:1: http: is there only once; write [http] with single brackets"]),
+    // Wrong table structure.
+    ("[[http]]\nmax_batch = 1", &["edge.toml:1:1: http: is not an array of tables; write [http] with single brackets"]),
     ("http = 1", &["edge.toml:1:8: http: is a section; write [http] and its keys below"]),
-    ("[lane]\nname = \"a\"", &["edge.toml:1:1: lane: can be there several times; write [[lane]] with double brackets"]),
-    ("lane = [1]", &["edge.toml:1:9: lane: holds something that is no table; write [[lane]] and its keys below"]),
+    ("[lane]\nname = \"a\"", &["edge.toml:1:1: lane: is an array of tables; write [[lane]] with double brackets"]),
+    ("lane = [1]", &["edge.toml:1:9: lane: contains a value that is not a table; write [[lane]] and its keys below"]),
     // Wrong types and values.
     (
         "[http]\nlisten = 8800",
@@ -50,11 +50,11 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     ),
     (
         "[http]\nlisten = \":8800\"",
-        &["edge.toml:2:10: http.listen: \":8800\" is no address and port; write \"0.0.0.0:8800\" to listen everywhere"],
+        &["edge.toml:2:10: http.listen: \":8800\" is not a valid address and port; write \"0.0.0.0:8800\" to listen everywhere"],
     ),
     (
         "[http]\nlisten = \"localhost:80\"",
-        &["edge.toml:2:10: http.listen: \"localhost:80\" is no address and port; write \"127.0.0.1:80\""],
+        &["edge.toml:2:10: http.listen: \"localhost:80\" is not a valid address and port; write \"127.0.0.1:80\""],
     ),
     (
         "[http]\nmax_batch = \"10\"",
@@ -63,7 +63,7 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     (
         "[http]\nmax_batch = -0x5",
         &[
-            "edge.toml:2:13: is no valid TOML: integers with a radix cannot be signed\n  |\n2 | max_batch = -0x5\n  |             ^",
+            "edge.toml:2:13: is not valid TOML: integers with a radix cannot be signed\n  |\n2 | max_batch = -0x5\n  |             ^",
         ],
     ),
     (
@@ -88,15 +88,15 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     (
         "[outbox]\nmax_bytes = -1\nmax_event = 2.5\ndedup_window = \"5m\"",
         &[
-            "edge.toml:2:13: outbox.max_bytes: -1 is no number of bytes; write a size such as \"64MiB\"",
-            "edge.toml:3:13: outbox.max_event: is a number with a point; write a size such as \"64MiB\"",
+            "edge.toml:2:13: outbox.max_bytes: -1 is not a valid number of bytes; write a size such as \"64MiB\"",
+            "edge.toml:3:13: outbox.max_event: is a floating-point number; write a size such as \"64MiB\"",
             "edge.toml:4:16: outbox.dedup_window: \"5m\" has the unknown unit \"m\"; write \"5min\"",
         ],
     ),
     (
         "[node]\nid = \"press.7\"\ndata_dir = \"~/data\"",
         &[
-            "edge.toml:2:6: node.id: \"press.7\" is no valid name; write 1 to 64 letters, digits, - or _ (no dots)",
+            "edge.toml:2:6: node.id: \"press.7\" is not a valid name; write 1 to 64 letters, digits, - or _ (no dots)",
             "edge.toml:3:12: node.data_dir: \"~/data\" starts with ~, which only a shell understands; write the full path",
         ],
     ),
@@ -113,7 +113,7 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
             "edge.toml:2:10: uplink.pulsar: is a string; write a list in [ ], each item a service URL such as \"pulsar://127.0.0.1:6650\"",
         ],
     ),
-    ("[log]\nlevel = \"inof\"", &["edge.toml:2:9: log.level: \"inof\" is no level; did you mean \"info\"?"]),
+    ("[log]\nlevel = \"inof\"", &["edge.toml:2:9: log.level: \"inof\" is not a log level; did you mean \"info\"?"]),
     (
         "[mqtt]\nlisten = 1883",
         &[
@@ -128,19 +128,19 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     (
         "[[lane]]\nname = \"a\"\ntypes = [\"a\"]",
         &[
-            "edge.toml:3:9: lane.types: no lane takes what the others leave; add a last [[lane]] with a name and without types",
+            "edge.toml:3:9: lane.types: no lane receives the remaining event types; add a last [[lane]] with a name and without types",
         ],
     ),
     (
         "[[lane]]\nname = \"a\"\n[[lane]]\nname = \"b\"\ntypes = [\"x\"]",
         &[
-            "edge.toml:5:9: lane.types: can never match: the earlier lane \"a\" takes all of it; move this [[lane]] before that one",
+            "edge.toml:5:9: lane.types: can never match: the earlier lane \"a\" matches all of its events; move this [[lane]] before that one",
         ],
     ),
     (
         "[[lane]]\nname = \"a\"\ntypes = [\"*.x\"]\n[[lane]]\nname = \"b\"\ntypes = [\"y*.x\"]\n[[lane]]\nname = \"c\"",
         &[
-            "edge.toml:6:9: lane.types: can never match: the earlier lane \"a\" takes all of it; move this [[lane]] before that one",
+            "edge.toml:6:9: lane.types: can never match: the earlier lane \"a\" matches all of its events; move this [[lane]] before that one",
         ],
     ),
     (
@@ -150,41 +150,41 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     (
         "[[lane]]\nname = \"Alarms\"\n[[lane]]\nname = \"a-dead\"\n[[lane]]\nname = \"telemetry\"",
         &[
-            "edge.toml:2:8: lane.name: \"Alarms\" is no valid name; write 1 to 32 lower-case letters, digits or -",
+            "edge.toml:2:8: lane.name: \"Alarms\" is not a valid name; write 1 to 32 lower-case letters, digits or -",
             "edge.toml:4:8: lane.name: \"a-dead\" ends with -dead, which is the lane's dead-letter topic; choose another name",
         ],
     ),
     (
         "[[lane]]\nname = \"a\"\nmqtt = [\"a/#/b\", \"$share/g/a\"]\npriority = 10\non_full = \"drop\"",
         &[
-            "edge.toml:3:9: lane.mqtt: \"a/#/b\" is no topic filter: # stands alone and only at the end, as in \"a/#\"; write an MQTT topic filter such as \"devices/+/alarm\"",
-            "edge.toml:3:18: lane.mqtt: \"$share/g/a\" is no topic filter: shared subscriptions are not taken here; write an MQTT topic filter such as \"devices/+/alarm\"",
+            "edge.toml:3:9: lane.mqtt: \"a/#/b\" is not a valid topic filter: the wildcard # must be the entire last level of the filter, as in \"a/#\"; write an MQTT topic filter such as \"devices/+/alarm\"",
+            "edge.toml:3:18: lane.mqtt: \"$share/g/a\" is not a valid topic filter: shared subscriptions are not allowed here; write an MQTT topic filter such as \"devices/+/alarm\"",
             "edge.toml:4:12: lane.priority: 10 is out of range; write a whole number from 1 to 9",
             "edge.toml:5:11: lane.on_full: \"drop\" is unknown; write \"refuse\" or \"drop-oldest\" or \"thin\"",
         ],
     ),
-    // Between keys.
+    // Rules that involve several keys.
     (
         "[mqtt]\nlisten = \"0.0.0.0:8800\"",
-        &["edge.toml:2:10: mqtt.listen: wants the same port as http.listen (127.0.0.1:8800); choose another"],
+        &["edge.toml:2:10: mqtt.listen: uses the same port as http.listen (127.0.0.1:8800); choose another"],
     ),
     (
         "[http]\nmax_body = \"128MiB\"",
         &[
-            "edge.toml:2:12: http.max_body: 128MiB is more than http.max_inflated (64MiB): such a body could not be taken even uncompressed; make this smaller or change that",
-            "edge.toml:2:12: http.max_body: 128MiB is more than http.max_memory (64MiB): such a body could never be taken; make this smaller or change that",
+            "edge.toml:2:12: http.max_body: 128MiB is more than http.max_inflated (64MiB): such a body would be rejected even if uncompressed; decrease this value or change the other key",
+            "edge.toml:2:12: http.max_body: 128MiB is more than http.max_memory (64MiB): such a body would never fit into memory; decrease this value or change the other key",
         ],
     ),
     (
         "[uplink]\nwindow = \"64KiB\"",
         &[
-            "edge.toml:2:10: uplink.window: 64KiB is less than uplink.batch_bytes (128KiB): such a batch could never be sent; make this larger or change that",
+            "edge.toml:2:10: uplink.window: 64KiB is less than uplink.batch_bytes (128KiB): such a batch could never be sent; increase this value or change the other key",
         ],
     ),
     (
         "[uplink]\npulsar = [\"pulsar+ssl://a\"]\nca_file = \"/nowhere/ca.pem\"",
         &[
-            "edge.toml:3:11: uplink.ca_file: /nowhere/ca.pem cannot be read: No such file or directory (os error 2); give the path of a PEM file with the authority's certificate",
+            "edge.toml:3:11: uplink.ca_file: /nowhere/ca.pem cannot be read: No such file or directory (os error 2); give the path of a PEM file with the CA certificate",
         ],
     ),
 ];
@@ -197,7 +197,7 @@ fn every_mistake_in_an_edge_file_has_its_line_and_its_way_out() {
 }
 
 const BAD_CLOUD: &[(&str, &[&str])] = &[
-    ("[uplink]\ntenant = \"a\"", &["cloud.toml:1:2: uplink: belongs in edge.toml; take it out of this file"]),
+    ("[uplink]\ntenant = \"a\"", &["cloud.toml:1:2: uplink: belongs in edge.toml; remove it from this file"]),
     (
         "[[sink]]\nkind = \"clickhouse\"\nurl = \"clickhouse://127.0.0.1\"",
         &[
@@ -221,7 +221,7 @@ const BAD_CLOUD: &[(&str, &[&str])] = &[
         "[[sink]]\nkind = \"postgres\"\nurl = \"postgres://a:b@c/d\"\ntable = \"Events\"",
         &[
             "cloud.toml:3:7: sink.url: has a password in it; put it in a file and name that as password_file",
-            "cloud.toml:4:9: sink.table: \"Events\" is no valid name; write 1 to 48 lower-case letters, digits or _",
+            "cloud.toml:4:9: sink.table: \"Events\" is not a valid name; write 1 to 48 lower-case letters, digits or _",
         ],
     ),
     (
@@ -229,7 +229,7 @@ const BAD_CLOUD: &[(&str, &[&str])] = &[
         &[
             "cloud.toml:2:11: pulsar.service: \"http://a\" is the address of an admin interface; write a service URL such as \"pulsar://127.0.0.1:6650\"",
             "cloud.toml:3:9: pulsar.admin: \"pulsar://a\" is a service URL; write an admin URL such as \"http://127.0.0.1:8080\"",
-            "cloud.toml:4:10: pulsar.tenant: \"a b\" is no valid name; write 1 to 64 letters, digits or - _ = : .",
+            "cloud.toml:4:10: pulsar.tenant: \"a b\" is not a valid name; write 1 to 64 letters, digits or - _ = : .",
         ],
     ),
     (
@@ -239,7 +239,7 @@ const BAD_CLOUD: &[(&str, &[&str])] = &[
     (
         "[[cluster]]\nname = \"east\"\nservice = \"pulsar://a\"\nadmin = \"http://a\"",
         &[
-            "cloud.toml:2:8: cluster.name: \"east\" is not in pulsar.clusters; add it there, or take this [[cluster]] out",
+            "cloud.toml:2:8: cluster.name: \"east\" is not in pulsar.clusters; add it there, or remove this [[cluster]]",
         ],
     ),
     (
@@ -344,12 +344,12 @@ fn lanes_say_what_they_take_and_what_they_give_up() {
     .unwrap();
     assert_eq!(warnings, [""; 0]);
     assert_eq!(config.lanes.iter().map(|lane| lane.on_full).collect::<Vec<_>>(), [OnFull::Thin, OnFull::Refuse]);
-    // The empty type matches no event: an MQTT lane must not become the one that takes everything.
+    // The empty type matches no event, which keeps an MQTT lane from becoming the catch-all lane.
     assert_eq!((config.lanes[0].types.as_slice(), config.lanes[1].types.len()), ([String::new()].as_slice(), 0));
     assert_eq!(config.effective()[1], "lane alarms: takes MQTT +/alarm; when full old events are thinned out");
     let two = "[[lane]]\nname = \"a\"\nmqtt = [\"a\"]\n[[lane]]\nname = \"b\"\nmqtt = [\"b\"]\n";
     assert_eq!(edge(&format!("{two}[[lane]]\nname = \"c\"")).unwrap().1.len(), 0);
-    assert!(edge(two).unwrap_err()[0].contains("no lane takes what the others leave"));
+    assert!(edge(two).unwrap_err()[0].contains("no lane receives the remaining event types"));
 }
 
 #[test]
@@ -421,9 +421,9 @@ fn a_wrong_variable_is_named_and_a_token_in_it_is_not_repeated() {
     assert_eq!(
         edge_in("", &env).unwrap_err(),
         [
-            "TIDEGATE_HTTP_LISTEN: http.listen: \"8800\" is no address and port; write \"127.0.0.1:8800\"",
-            "TIDEGATE_UPLINK_PULSAR: uplink.pulsar: names a user; write pulsar://host:port and give the token as token_file",
-            "TIDEGATE_UPLINK_TOKEN: uplink.token: is empty or has a blank in it; write the token alone",
+            "TIDEGATE_HTTP_LISTEN: http.listen: \"8800\" is not a valid address and port; write \"127.0.0.1:8800\"",
+            "TIDEGATE_UPLINK_PULSAR: uplink.pulsar: contains credentials; write pulsar://host:port and give the token as token_file",
+            "TIDEGATE_UPLINK_TOKEN: uplink.token: is empty or contains whitespace; write only the token",
         ]
     );
 }
@@ -449,13 +449,13 @@ fn unknown_variables_are_warned_of_and_those_of_others_are_not() {
         edge_in("", &env).unwrap().1,
         [
             "TIDEGATE_HTTP_LISTN: has no effect: there is no such key; did you mean TIDEGATE_HTTP_LISTEN?",
-            "TIDEGATE_LANE_NAME: has no effect: [[lane]] is written in the file only",
-            "TIDEGATE_WHATEVER: has no effect: there is no such key; config/*.toml tells how variables are named",
+            "TIDEGATE_LANE_NAME: has no effect: [[lane]] can only be set in the file",
+            "TIDEGATE_WHATEVER: has no effect: there is no such key; see config/*.toml for how variables are named",
         ]
     );
 }
 
-/// A gateway that was configured for years must start with the next version, also with a document that was pushed to it.
+/// An old configuration must still start after an upgrade, and so must a document pushed earlier.
 #[test]
 fn a_key_that_is_gone_is_accepted_with_a_warning() {
     let words = "has no effect any more: mqtt.max_state_bytes bounds all subscriptions; remove it";
@@ -474,7 +474,7 @@ fn credentials_are_checked_as_far_as_an_installer_expects() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let text = |extra: &str| format!("[uplink]\npulsar = [\"pulsar://broker\"]\n{extra}");
-    // A missing token file is no error: the secret may be mounted later.
+    // A missing token file is only a warning, because the secret may be mounted later.
     let (_, warnings) = edge(&text(&format!("token_file = \"{}\"", path("token")))).unwrap();
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(
@@ -483,14 +483,14 @@ fn credentials_are_checked_as_far_as_an_installer_expects() {
         "{warnings:?}"
     );
     assert!(
-        warnings[1].ends_with("goes to pulsar://broker:6650 unencrypted; write pulsar+ssl:// to have TLS"),
+        warnings[1].ends_with("goes to pulsar://broker:6650 unencrypted; write pulsar+ssl:// to use TLS"),
         "{warnings:?}"
     );
-    // Both kinds of token.
+    // `token` and `token_file` are mutually exclusive.
     std::fs::write(path("token"), "abc").unwrap();
     let both = edge(&text(&format!("token = \"abc\"\ntoken_file = \"{}\"", path("token")))).unwrap_err();
     assert_eq!(both, ["edge.toml:3:9: uplink.token: is set, and token_file too; keep one of them (better token_file)"]);
-    // A file that is no certificate.
+    // A CA file without a certificate.
     std::fs::write(path("ca"), "abc").unwrap();
     let ca = edge(&text(&format!("ca_file = \"{}\"", path("ca")))).unwrap_err();
     assert!(
@@ -500,7 +500,7 @@ fn credentials_are_checked_as_far_as_an_installer_expects() {
     std::fs::write(path("ca"), "-----BEGIN CERTIFICATE-----\n").unwrap();
     let (_, warnings) = edge(&text(&format!("ca_file = \"{}\"", path("ca")))).unwrap();
     assert!(
-        warnings[0].ends_with("is not used: no address is pulsar+ssl://; write pulsar+ssl:// to have TLS"),
+        warnings[0].ends_with("is not used: no address is pulsar+ssl://; write pulsar+ssl:// to use TLS"),
         "{warnings:?}"
     );
 }
@@ -512,13 +512,13 @@ fn a_type_that_never_matches_here_is_said() {
     let (_, warnings) = edge(&(lane("a", "\"*.x\"") + &lane("b", "\"y.x\", \"z\"") + rest)).unwrap();
     assert_eq!(
         warnings,
-        ["edge.toml:6:9: lane.types: \"y.x\" can never match: the earlier lane \"a\" takes all of it"]
+        ["edge.toml:6:9: lane.types: \"y.x\" can never match: the earlier lane \"a\" matches all of its events"]
     );
     let errors = edge(&(lane("a", "\"x\"") + &lane("b", "\"y\"") + &lane("c", "\"y\", \"x\"") + rest)).unwrap_err();
     assert_eq!(
         errors,
         [
-            "edge.toml:9:9: lane.types: can never match: the earlier lane \"b\" takes it, with others; move this [[lane]] before that one"
+            "edge.toml:9:9: lane.types: can never match: the earlier lane \"b\" matches its events, together with other lanes; move this [[lane]] before that one"
         ]
     );
 }
@@ -548,7 +548,7 @@ fn odd_keys_are_cut_and_escaped() {
 }
 
 proptest::proptest! {
-    /// Whatever happens to a file, it is read or refused with a place; nothing panics.
+    /// Any corrupt file either loads or is rejected with a position; loading never panics.
     #[test]
     fn a_damaged_file_is_refused_in_words(
         cut in 0..DESIGN_EDGE.len(),
@@ -574,7 +574,7 @@ fn a_file_full_of_mistakes_is_answered_with_a_bounded_list() {
     assert_eq!(errors.lines().count(), 51);
     assert!(errors.ends_with("… and 950 more errors"), "{errors}");
     let many = "[[lane]]\nname = \"a\"\n".repeat(33);
-    assert_eq!(edge(&many).unwrap_err(), ["edge.toml:65:1: lane: is there 33 times; write at most 32"]);
+    assert_eq!(edge(&many).unwrap_err(), ["edge.toml:65:1: lane: occurs 33 times; write at most 32"]);
 }
 
 #[test]
@@ -615,12 +615,12 @@ fn a_mapping_must_make_sense() {
         ("a/x{d}/b", "", "2:9", "is a whole level"),
         ("a/{}/b", "", "2:9", "is a whole level"),
         ("{d}/{d}", "", "2:9", "twice"),
-        ("{topic}/#", "", "2:9", "a meaning of its own"),
-        ("$SYS/#", "", "2:9", "the broker's own"),
+        ("{topic}/#", "", "2:9", "a built-in placeholder"),
+        ("$SYS/#", "", "2:9", "reserved for the broker"),
         ("{d}/#", "type = \"{x}\"", "3:8", "{x} is not a level of the topic"),
-        ("{d}/#", "subject = \"{d\"", "3:11", "belongs to no {name}"),
-        ("{d}/#", "subject = \"{d}}\"", "3:11", "belongs to no {name}"),
-        ("{d}/#", "subject = \"{{d}\"", "3:11", "belongs to no {name}"),
+        ("{d}/#", "subject = \"{d\"", "3:11", "is not part of a {name}"),
+        ("{d}/#", "subject = \"{d}}\"", "3:11", "is not part of a {name}"),
+        ("{d}/#", "subject = \"{{d}\"", "3:11", "is not part of a {name}"),
         ("{d}/#", "lane = \"none\"", "3:8", "there is no lane"),
     ] {
         let errors = refused(topic, more);
@@ -641,7 +641,7 @@ fn a_bridge_must_make_sense() {
         ("certificate_file = \"/x.pem\"", "belong together"),
         (
             "client_id = \"a\"\n[[bridge]]\nname = \"b\"\nurl = \"mqtt://10.0.0.1:1883\"\nclient_id = \"a\"",
-            "bridge.client_id: is that of an earlier",
+            "bridge.client_id: is already used by an earlier",
         ),
     ] {
         let errors = bridge(more).unwrap_err();
@@ -685,8 +685,8 @@ fn what_mqtt_takes_and_the_outbox_cannot_keep_is_said() {
     assert_eq!(
         warnings,
         [
-            "edge.toml:2:14: mqtt.max_packet: 8MiB is more than outbox.max_event (4MiB): larger messages reach local subscribers and never the cloud",
-            "edge.toml:4:16: outbox.dedup_window: 0: an MQTT message with QoS 2 that comes again after a crash may be stored twice",
+            "edge.toml:2:14: mqtt.max_packet: 8MiB is more than outbox.max_event (4MiB): larger messages reach local subscribers but not the cloud",
+            "edge.toml:4:16: outbox.dedup_window: is 0, so a QoS 2 message that is resent after a crash may be stored twice",
         ]
     );
 }

@@ -1,4 +1,4 @@
-//! `[trace]`: where spans of traced events go. The cloud side has the same without `sample`.
+//! The `[trace]` section of `edge.toml`, which configures span export. `cloud.toml` has the same keys except `sample`.
 
 use std::path::{Path, PathBuf};
 
@@ -14,22 +14,24 @@ use super::table::{Section, key, section};
 use super::urls::COLLECTOR_URL;
 
 section! {
-    /// `[trace]`: events carry the trace that their sender names (W3C Trace Context) with or without this. In builds with the
-    /// feature "otlp" Tidegate adds what it did itself: docs/observability.md.
+    /// `[trace]`: export of OpenTelemetry spans, available in builds with the "otlp" feature. The gateway adds spans
+    /// for storing and sending a traced event. Events keep their W3C Trace Context even without this section. See
+    /// docs/observability.md.
     "trace" => Trace {
-        /// Address of an OpenTelemetry collector that takes OTLP over HTTP. Not set: nothing is sent.
+        /// URL of an OpenTelemetry collector that accepts OTLP over HTTP. If not set, no spans are exported.
         otlp: Option<String> = None, key(Optional(COLLECTOR_URL)).example("\"http://127.0.0.1:4318\"");
-        /// File with the token that the collector asks for, or with a whole header `authorization` such as `Basic …`; read at
-        /// every request.
+        /// File that contains a bearer token for the collector, or a complete `Authorization` value such as `Basic …`.
+        /// It is reread for every request.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/collector-token\"");
-        /// PEM file with the authorities to trust, instead of the public ones.
+        /// PEM file with the CA certificates used to verify the collector. If not set, the public CAs are trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
-        /// Share of the events without a trace that get one, from 0 to 1; 0.01 is every hundredth.
+        /// Fraction of the events without a trace context for which the gateway starts a trace, from 0 to 1. For
+        /// example, 0.01 traces one event in a hundred.
         sample: f64 = 0.0, key(Share);
     }
 }
 
-/// A number from 0 to 1.
+/// Value type for a fraction from 0 to 1.
 struct Share;
 
 impl Kind for Share {
@@ -41,7 +43,7 @@ impl Kind for Share {
 
     fn text(&self, text: &str) -> Result<f64, String> {
         let number = Number.text(text).ok().filter(|n| (0.0..=1.0).contains(n));
-        number.ok_or_else(|| format!("{} is no share; write {}", echo(text), self.takes()))
+        number.ok_or_else(|| format!("{} is not a valid fraction; write {}", echo(text), self.takes()))
     }
 
     fn toml(&self, value: &DeValue<'_>) -> Result<f64, Vec<Fault>> {
@@ -57,7 +59,7 @@ impl Kind for Share {
     }
 }
 
-/// Checks `[trace]` of `edge.toml`.
+/// Validates the `[trace]` section of `edge.toml`.
 pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
     let Trace { otlp, token_file, ca_file, sample } = &config.trace;
     collector::<Trace>(otlp.as_deref(), token_file.as_deref(), ca_file.as_deref(), reader);
@@ -66,7 +68,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
     }
 }
 
-/// Checks what the sections of both files have. A build that could not act on `otlp` refuses it.
+/// Validates the collector settings that both files share. A build without the `otlp` feature rejects the `otlp` key.
 pub(super) fn collector<S: Section>(
     otlp: Option<&str>,
     token_file: Option<&Path>,
@@ -74,7 +76,7 @@ pub(super) fn collector<S: Section>(
     reader: &mut Reader<'_>,
 ) {
     if cfg!(not(feature = "otlp")) && otlp.is_some() && reader.files_are_here() {
-        let text = "this build of tidegate sends no spans; take the key out, or use a build with the feature \"otlp\" \
+        let text = "this build of tidegate sends no spans; remove the key, or use a build with the feature \"otlp\" \
                     (cargo build --release --features otlp)";
         reader.wrong(KeyPath::of::<S>("otlp"), text);
     }
@@ -132,12 +134,12 @@ mod tests {
             let cloud = CloudConfig::read(&document("cloud.toml"), &env).map(|(_, warnings)| warnings);
             [edge, cloud].map(|read| read.map(|warnings| format!("{warnings:?}")).map_err(|errors| errors.to_string()))
         };
-        // It may be mounted later.
+        // A missing token file is only a warning, because it may be mounted later.
         for said in read(format!("token_file = {path:?}\n")) {
             assert!(said.unwrap().contains("no spans are sent until it can"));
         }
         std::fs::write(&path, "no certificate").unwrap();
-        // Events do not wait for whoever wants to see their way.
+        // A bad CA file is only a warning: tracing must not block event delivery.
         for said in read(format!("ca_file = {path:?}\n")) {
             assert!(said.unwrap().contains("holds no certificate in PEM form"));
         }

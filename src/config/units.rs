@@ -1,11 +1,11 @@
-//! Sizes and durations as people write them: "2GiB", "100kB", "30s", "10min". [pure]
+//! Parses and formats sizes, rates and durations such as "2GiB", "100kB", "30s" and "10min". [pure]
 //!
-//! A unit that could mean two things ("2G", "5m") is refused with both readings, never guessed.
+//! An ambiguous unit ("2G", "5m") is never guessed. It is rejected with a suggestion of what to write.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// Bytes per unit. Binary and decimal units are told apart by the `i`, as IEC 80000-13 names them.
+/// Size units and their values in bytes. Binary units have an `i`, as in IEC 80000-13.
 const SIZES: [(&str, u64); 10] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -19,13 +19,13 @@ const SIZES: [(&str, u64); 10] = [
     ("B", 1),
 ];
 
-/// Bits per unit, as links are sold.
+/// Bit units for rates, in which network bandwidth is usually quoted.
 const BITS: [(&str, u64); 3] = [("Gbit", 1_000_000_000), ("Mbit", 1_000_000), ("kbit", 1_000)];
 
-/// Milliseconds per unit.
+/// Duration units and their values in milliseconds.
 const TIMES: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// What people write instead of our units.
+/// Common spellings of duration units, each with the valid unit that the error message suggests.
 const TIME_ALIASES: [(&str, &str); 20] = [
     ("milliseconds", "ms"),
     ("millisecond", "ms"),
@@ -49,19 +49,19 @@ const TIME_ALIASES: [(&str, &str); 20] = [
     ("day", "d"),
 ];
 
-/// Most digits after the point: enough for any size in steps of a byte that a person would write.
+/// Maximum number of decimal places in a size or duration, more than any hand-written value needs.
 const FRACTION_DIGITS_MAX: usize = 6;
 
-/// Reads "64KiB", "1.5GB" or "4096". The error says what is wrong and what to write instead.
+/// Parses a size such as "64KiB", "1.5GB" or "4096" into bytes. The error message includes a remedy.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let (number, unit) = split(text).ok_or_else(|| format!("{text:?} is no size; write one such as \"64MiB\""))?;
+    let (number, unit) = split(text).ok_or_else(|| format!("{text:?} is not a valid size; write one such as \"64MiB\""))?;
     if unit.is_empty() {
         return scale(number, 1)
-            .ok_or_else(|| format!("{text:?} is no whole number of bytes; write it with a unit, such as \"64MiB\""));
+            .ok_or_else(|| format!("{text:?} is not a whole number of bytes; write it with a unit, such as \"64MiB\""));
     }
     match SIZES.iter().find(|(name, _)| *name == unit) {
         Some((_, factor)) => scale(number, *factor)
-            .ok_or_else(|| format!("{text:?} is no whole number of bytes, or too large; write a smaller unit")),
+            .ok_or_else(|| format!("{text:?} is not a whole number of bytes, or too large; write a smaller unit")),
         None => Err(wrong_size_unit(text, number, unit)),
     }
 }
@@ -83,13 +83,13 @@ fn wrong_size_unit(text: &str, number: &str, unit: &str) -> String {
     )
 }
 
-/// Reads "500ms", "30s", "10min", "1h", "7d", also "1h 30min". The error says what to write instead.
+/// Parses a duration such as "500ms", "30s", "7d" or "1h 30min". The error message includes a remedy.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let mut rest = text.trim();
     let mut total = 0_u64;
     let mut previous = u64::MAX;
     if rest.is_empty() {
-        return Err(format!("{text:?} is no duration; write one such as \"30s\""));
+        return Err(format!("{text:?} is not a valid duration; write one such as \"30s\""));
     }
     while !rest.is_empty() {
         let end = rest
@@ -98,17 +98,17 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
             .unwrap_or(rest.len());
         let (part, tail) = rest.split_at(end);
         let (number, unit) =
-            split(part).ok_or_else(|| format!("{text:?} is no duration; write one such as \"30s\""))?;
+            split(part).ok_or_else(|| format!("{text:?} is not a valid duration; write one such as \"30s\""))?;
         let factor = time_unit(text, number, unit)?;
         if factor >= previous {
             return Err(format!(
-                "{text:?} names its units out of order; write the largest first, such as \"1h 30min\""
+                "{text:?} has its units out of order; write the largest first, such as \"1h 30min\""
             ));
         }
         previous = factor;
         total = scale(number, factor)
             .and_then(|ms| total.checked_add(ms))
-            .ok_or_else(|| format!("{text:?} is no whole number of milliseconds, or too long; write a smaller unit"))?;
+            .ok_or_else(|| format!("{text:?} is not a whole number of milliseconds, or too long; write a smaller unit"))?;
         rest = tail.trim_start();
     }
     Ok(Duration::from_millis(total))
@@ -127,9 +127,9 @@ fn time_unit(text: &str, number: &str, unit: &str) -> Result<u64, String> {
     }
 }
 
-/// Reads "256kbit/s" or "32kB/s" as bytes a second. The error says what to write instead.
+/// Parses a rate such as "256kbit/s" or "32kB/s" into bytes per second. The error message includes a remedy.
 pub fn parse_rate(text: &str) -> Result<u64, String> {
-    let unfit = || format!("{text:?} is no rate; write one such as \"256kbit/s\" or \"32kB/s\"");
+    let unfit = || format!("{text:?} is not a valid rate; write one such as \"256kbit/s\" or \"32kB/s\"");
     let amount = text.trim().strip_suffix("/s").ok_or_else(unfit)?;
     let (number, unit) = split(amount).filter(|(_, unit)| !unit.is_empty()).ok_or_else(unfit)?;
     match BITS.iter().find(|(name, _)| *name == unit) {
@@ -138,18 +138,18 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     }
 }
 
-/// The shortest way to write `bytes` a second exactly, in bits where that is whole.
+/// Formats `bytes` per second exactly, in a bit unit if it divides evenly.
 pub fn format_rate(bytes: u64) -> String {
     let bits = bytes.checked_mul(8).filter(|bits| *bits > 0).and_then(|bits| shortest(bits, BITS.iter()));
     format!("{}/s", bits.unwrap_or_else(|| format_size(bytes)))
 }
 
-/// The shortest way to write `bytes` exactly; of two equally short ones the binary.
+/// Formats `bytes` in the shortest exact form, preferring a binary unit on a tie.
 pub fn format_size(bytes: u64) -> String {
     shortest(bytes, SIZES.iter().filter(|(name, _)| *name != "KB")).unwrap_or_else(|| format!("{bytes}B"))
 }
 
-/// The shortest way to write `time` exactly, in whole milliseconds.
+/// Formats `time`, truncated to milliseconds, in the largest unit that divides it evenly.
 pub fn format_duration(time: Duration) -> String {
     let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     if ms == 0 {
@@ -170,7 +170,7 @@ fn shortest<'a>(value: u64, units: impl Iterator<Item = &'a (&'a str, u64)>) -> 
         .min_by_key(String::len)
 }
 
-/// A number and the letters after it.
+/// Splits `text` into a decimal number and the unit that follows it.
 fn split(text: &str) -> Option<(&str, &str)> {
     let text = text.trim();
     let end = text.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(text.len());
@@ -183,7 +183,7 @@ fn split(text: &str) -> Option<(&str, &str)> {
     well_formed.then_some((number, unit))
 }
 
-/// `number` × `factor` when that is whole and fits.
+/// Multiplies the decimal `number` by `factor`. Returns `None` if the result is fractional or overflows.
 fn scale(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let whole = whole.parse::<u64>().ok()?.checked_mul(factor)?;
@@ -242,11 +242,11 @@ mod tests {
                 "3 parsecs",
                 r#""3 parsecs" has the unknown unit "parsecs"; write B, kB, MB, GB, TB or KiB, MiB, GiB, TiB"#,
             ),
-            ("", r#""" is no size; write one such as "64MiB""#),
-            ("-1MiB", r#""-1MiB" is no size; write one such as "64MiB""#),
-            ("1.", r#""1." is no size; write one such as "64MiB""#),
-            ("1.5", r#""1.5" is no whole number of bytes; write it with a unit, such as "64MiB""#),
-            ("99999999TiB", r#""99999999TiB" is no whole number of bytes, or too large; write a smaller unit"#),
+            ("", r#""" is not a valid size; write one such as "64MiB""#),
+            ("-1MiB", r#""-1MiB" is not a valid size; write one such as "64MiB""#),
+            ("1.", r#""1." is not a valid size; write one such as "64MiB""#),
+            ("1.5", r#""1.5" is not a whole number of bytes; write it with a unit, such as "64MiB""#),
+            ("99999999TiB", r#""99999999TiB" is not a whole number of bytes, or too large; write a smaller unit"#),
         ] {
             assert_eq!(parse_size(text), Err(answer.to_owned()), "{text}");
         }
@@ -276,13 +276,13 @@ mod tests {
             ("5m", r#""5m" has the unknown unit "m"; write "5min""#),
             ("30 secs", r#""30 secs" has the unknown unit "secs"; write "30s""#),
             ("2w", r#""2w" has the unknown unit "w"; write ms, s, min, h or d"#),
-            ("soon", r#""soon" is no duration; write one such as "30s""#),
-            ("", r#""" is no duration; write one such as "30s""#),
-            ("30min 1h", r#""30min 1h" names its units out of order; write the largest first, such as "1h 30min""#),
-            ("0.5ms", r#""0.5ms" is no whole number of milliseconds, or too long; write a smaller unit"#),
+            ("soon", r#""soon" is not a valid duration; write one such as "30s""#),
+            ("", r#""" is not a valid duration; write one such as "30s""#),
+            ("30min 1h", r#""30min 1h" has its units out of order; write the largest first, such as "1h 30min""#),
+            ("0.5ms", r#""0.5ms" is not a whole number of milliseconds, or too long; write a smaller unit"#),
             (
                 "999999999999999d",
-                r#""999999999999999d" is no whole number of milliseconds, or too long; write a smaller unit"#,
+                r#""999999999999999d" is not a whole number of milliseconds, or too long; write a smaller unit"#,
             ),
         ] {
             assert_eq!(parse_duration(text), Err(answer.to_owned()), "{text}");
@@ -295,7 +295,7 @@ mod tests {
             assert_eq!(parse_rate(text), Ok(rate), "{text}");
         }
         for text in ["", "256", "1Mbit", "1mbit/s", "5/s", "1Mbps"] {
-            let error = format!("{text:?} is no rate; write one such as \"256kbit/s\" or \"32kB/s\"");
+            let error = format!("{text:?} is not a valid rate; write one such as \"256kbit/s\" or \"32kB/s\"");
             assert_eq!(parse_rate(text), Err(error));
         }
     }

@@ -1,6 +1,6 @@
-//! Addresses of Pulsar, MQTT brokers and databases. [pure]
+//! Value types for the URLs of Pulsar, MQTT brokers, databases and other servers. [pure]
 //!
-//! A URL with `user:password@` in it is refused without being repeated.
+//! A URL that contains `user:password@` is rejected without being quoted in the error.
 
 use std::error::Error as _;
 
@@ -10,23 +10,23 @@ use super::kinds::{Kind, echo};
 
 /// OTLP's default port for HTTP (IANA).
 const OTLP_PORT: u16 = 4318;
-/// ClickHouse's HTTP interface.
+/// Default port of ClickHouse's HTTP interface.
 const CLICKHOUSE_PORT: u16 = 8123;
 
-/// Pulsar's own default ports.
+/// Default ports of Pulsar's binary protocol and admin API.
 const SERVICE_PORT: u16 = 6650;
 const SERVICE_TLS_PORT: u16 = 6651;
 const ADMIN_PORT: u16 = 8080;
 const ADMIN_TLS_PORT: u16 = 8443;
 
-/// See [`scheme`].
+/// Hint for a URL with embedded credentials, telling the operator to use `token_file` instead.
 const TOKEN: &str = "the token as token_file";
 
 /// MQTT's default ports (IANA).
 const MQTT_PORT: u16 = 1883;
 const MQTT_TLS_PORT: u16 = 8883;
 
-/// `mqtt://host:port` or `mqtts://host:port`; read with its port filled in.
+/// Value type for `mqtt://host:port` or `mqtts://host:port`. A missing port is set to the default.
 pub(super) struct MqttUrl;
 
 impl Kind for MqttUrl {
@@ -37,7 +37,7 @@ impl Kind for MqttUrl {
     }
 
     fn text(&self, text: &str) -> Result<String, String> {
-        let (scheme, rest) = scheme(text, "mqtt", "it as user_name and password_file")?;
+        let (scheme, rest) = scheme(text, "mqtt", "them as user_name and password_file")?;
         match scheme {
             "mqtt" => authority(text, rest, MQTT_PORT),
             "mqtts" => authority(text, rest, MQTT_TLS_PORT),
@@ -51,10 +51,10 @@ impl Kind for MqttUrl {
     }
 }
 
-/// `pulsar://host:port` or `pulsar+ssl://host:port`; read with its port filled in.
+/// Value type for `pulsar://host:port` or `pulsar+ssl://host:port`. A missing port is set to the default.
 pub(super) struct ServiceUrl;
 
-/// `http://host:port` or `https://host:port`; read with its port filled in.
+/// Value type for the `http://` or `https://` URL of Pulsar's admin API. A missing port is set to the default.
 pub(super) struct AdminUrl;
 
 impl Kind for ServiceUrl {
@@ -109,23 +109,23 @@ impl Kind for AdminUrl {
     }
 }
 
-/// `http://host:port` or `https://host:port`; read with its port filled in.
+/// Value type for the `http://` or `https://` URL of a server. A missing port is set to `port`.
 pub(super) struct WebUrl {
     takes: &'static str,
     port: u16,
-    /// See [`scheme`].
+    /// Hint that names the keys to use instead of credentials in the URL.
     credentials: &'static str,
 }
 
-/// An OpenTelemetry collector's.
+/// Value type for the URL of an OpenTelemetry collector.
 pub(super) const COLLECTOR_URL: WebUrl =
     WebUrl { takes: "a collector's address such as \"http://127.0.0.1:4318\"", port: OTLP_PORT, credentials: TOKEN };
 
-/// A ClickHouse server's.
+/// Value type for the URL of a ClickHouse server.
 pub(super) const CLICKHOUSE_URL: WebUrl = WebUrl {
     takes: "a server's address such as \"http://127.0.0.1:8123\"",
     port: CLICKHOUSE_PORT,
-    credentials: "it as user and password_file",
+    credentials: "them as user and password_file",
 };
 
 impl Kind for WebUrl {
@@ -149,26 +149,26 @@ impl Kind for WebUrl {
     }
 }
 
-/// `https://host/…/` or `file:///…/`: everything below it.
+/// Value type for a URL prefix, `https://host/…/` or `file:///…/`, below which models may be downloaded.
 pub(super) struct SourceUrl;
 
 impl Kind for SourceUrl {
     type Value = String;
 
     fn takes(&self) -> String {
-        "a place such as \"https://models.example/anomaly/\" or \"file:///srv/models/\"".to_owned()
+        "a URL prefix such as \"https://models.example/anomaly/\" or \"file:///srv/models/\"".to_owned()
     }
 
     fn text(&self, text: &str) -> Result<String, String> {
-        let (scheme, rest) = scheme(text, "https", "none: such places are read without credentials")?;
+        let (scheme, rest) = scheme(text, "https", "no credentials, because models are downloaded without them")?;
         let wrong = |why: &str| Err(format!("{} {why}; write {}", echo(text), self.takes()));
         let is_plain = rest.bytes().all(|b| b.is_ascii_graphic() && !b"\\?#\"".contains(&b));
         match (scheme, rest.split_once('/')) {
-            _ if !rest.ends_with('/') => wrong("does not end with a slash, so that it would begin other names as well"),
-            _ if !is_plain || rest.split('/').any(|part| part == "." || part == "..") => wrong("is no plain path"),
+            _ if !rest.ends_with('/') => wrong("does not end with a slash, so it would also match other paths"),
+            _ if !is_plain || rest.split('/').any(|part| part == "." || part == "..") => wrong("is not a plain path"),
             ("https", Some((host, _))) if is_host(host.split(':').next().unwrap_or_default()) => Ok(text.to_owned()),
             ("file", Some(("", path))) if !path.is_empty() => Ok(text.to_owned()),
-            _ => wrong("is no such place"),
+            _ => wrong("is not an https:// or file:// URL"),
         }
     }
 
@@ -177,7 +177,7 @@ impl Kind for SourceUrl {
     }
 }
 
-/// `https://host/bucket`, and what names begin with in it; read without a slash at its end.
+/// Value type for `https://host/bucket` with an optional key prefix. A trailing slash is removed.
 pub(super) struct BucketUrl;
 
 impl Kind for BucketUrl {
@@ -209,7 +209,8 @@ impl Kind for BucketUrl {
     }
 }
 
-/// `postgres://user@host:port/database`; read with `sslmode` filled in.
+/// Value type for `postgres://user@host:port/database`. A missing `sslmode` is set to `disable` for local hosts and
+/// `require` otherwise.
 pub(super) struct PostgresUrl;
 
 impl Kind for PostgresUrl {
@@ -221,9 +222,9 @@ impl Kind for PostgresUrl {
 
     fn text(&self, text: &str) -> Result<String, String> {
         if !["postgres://", "postgresql://"].iter().any(|scheme| text.starts_with(scheme)) {
-            return Err(format!("is no address of PostgreSQL; write {}", self.takes()));
+            return Err(format!("is not a PostgreSQL URL; write {}", self.takes()));
         }
-        // Ours is always verify-full.
+        // Tidegate always verifies the certificate, so `require` is equivalent to `verify-full`.
         let url = text.replace("sslmode=verify-full", "sslmode=require");
         let config: PostgresConfig = url.parse().map_err(|e: tokio_postgres::Error| {
             let cause = e.source().map(ToString::to_string).unwrap_or_default();
@@ -236,7 +237,7 @@ impl Kind for PostgresUrl {
             return Err(format!("names no host; write {}", self.takes()));
         }
         if url.contains("sslmode=prefer") {
-            return Err("has sslmode=prefer, which anybody on the way can turn into no TLS; write require or disable"
+            return Err("has sslmode=prefer, which lets an attacker on the network disable TLS; write require or disable"
                 .to_owned());
         }
         if url.contains("sslmode=") {
@@ -251,7 +252,7 @@ impl Kind for PostgresUrl {
     }
 }
 
-/// Whether a database's host is this machine.
+/// Returns whether `host` is a Unix socket or a loopback address.
 fn is_here(host: &Host) -> bool {
     match host {
         Host::Unix(_) => true,
@@ -259,10 +260,11 @@ fn is_here(host: &Host) -> bool {
     }
 }
 
-/// `credentials`: what to give in the place of a user in the URL, by the keys that stand beside it.
+/// Splits a URL into its scheme and the rest, rejecting embedded credentials. `credentials` is the hint that names the
+/// keys to use instead.
 fn scheme<'t>(text: &'t str, usual: &str, credentials: &str) -> Result<(&'t str, &'t str), String> {
     if text.contains('@') {
-        return Err(format!("names a user; write {usual}://host:port and give {credentials}"));
+        return Err(format!("contains credentials; write {usual}://host:port and give {credentials}"));
     }
     if text.contains(',') {
         return Err(format!("{} holds several addresses; write one URL for each", echo(text)));
@@ -270,13 +272,13 @@ fn scheme<'t>(text: &'t str, usual: &str, credentials: &str) -> Result<(&'t str,
     text.split_once("://").ok_or_else(|| format!("{} has no scheme; write \"{usual}://{text}\"", echo(text)))
 }
 
-/// `host:port`, with the port filled in.
+/// Validates `rest` as a host with an optional port and returns `host:port`, using `default_port` if needed.
 fn authority(text: &str, rest: &str, default_port: u16) -> Result<String, String> {
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     if let Some(start) = rest.find(['/', '?', '#']) {
-        return Err(format!("{} goes on after the port; leave out {:?}", echo(text), &rest[start..]));
+        return Err(format!("{} has extra text after the port; remove {:?}", echo(text), &rest[start..]));
     }
-    // The last colon ends the host, unless it is one of a bracketed IPv6 address.
+    // The last colon separates the port, unless it is inside a bracketed IPv6 address.
     let (host, port) = match rest.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, Some(port)),
         _ => (rest, None),
@@ -305,10 +307,10 @@ mod tests {
     use crate::table::Section;
     use crate::{cloud, edge};
 
-    /// Of the keys of `S`, those that a refused URL is answered with.
+    /// Returns the keys of `S` that the error for a URL with credentials mentions.
     fn keys_named<S: Section>(url: &impl Kind, text: &str) -> Vec<&'static str> {
         let refusal = url.text(text).err().unwrap();
-        assert!(refusal.starts_with("names a user") && !refusal.contains("s3cret"), "{refusal}");
+        assert!(refusal.starts_with("contains credentials") && !refusal.contains("s3cret"), "{refusal}");
         let is_named = |name: &&str| refusal.split([' ', ',']).any(|word| word == *name);
         S::keys().into_iter().map(|key| key.name).filter(is_named).collect()
     }
@@ -356,7 +358,7 @@ mod tests {
         }
         for (text, words) in [
             ("postgres://t:s3cret@db/t", "password_file"),
-            ("host=db user=t password=s3cret", "no address of PostgreSQL"),
+            ("host=db user=t password=s3cret", "not a PostgreSQL URL"),
             ("postgres://t@db/t?sslmode=prefer", "write require or disable"),
             ("postgres://t@db/t?sslmod=require", "sslmod"),
             ("postgres:///t", "names no host"),
@@ -397,9 +399,9 @@ mod tests {
                 "pulsar+ssl://b:99999",
                 r#""pulsar+ssl://b:99999" has no valid port; write one from 1 to 65535, such as 6651"#,
             ),
-            ("pulsar://b:6650/x", r#""pulsar://b:6650/x" goes on after the port; leave out "/x""#),
+            ("pulsar://b:6650/x", r#""pulsar://b:6650/x" has extra text after the port; remove "/x""#),
             ("pulsar://a:1,b:2", r#""pulsar://a:1,b:2" holds several addresses; write one URL for each"#),
-            ("pulsar://me:s3cret@b:1", "names a user; write pulsar://host:port and give the token as token_file"),
+            ("pulsar://me:s3cret@b:1", "contains credentials; write pulsar://host:port and give the token as token_file"),
         ] {
             assert_eq!(ServiceUrl.text(text), Err(answer.to_owned()));
         }

@@ -1,5 +1,5 @@
-//! Wiring only: builds an edge from its configuration, in the order in which its parts must start, and stops them in the order in
-//! which nothing is lost.
+//! Builds the edge from its configuration. Components start in dependency order, and stop in an order that loses no
+//! events.
 
 pub mod choice;
 pub mod keeper;
@@ -45,29 +45,29 @@ use tidegate_storage::journal::Meters;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::State as Programs;
 
-/// How long requests in flight may take to be finished at the end.
+/// Time limit for finishing in-flight requests at shutdown.
 const STOP_INGEST_MAX: Duration = Duration::from_secs(10);
-/// How long the uplink may wait for receipts at the end; what is not confirmed is sent again after the next start.
+/// Time limit for the uplink to wait for receipts at shutdown. Unconfirmed events are sent again after the next start.
 const STOP_UPLINK_MAX: Duration = Duration::from_secs(8);
-/// How long the last spans may take to their collector.
+/// Time limit for exporting the remaining spans at shutdown.
 const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
 
-/// Where an edge's configuration comes from.
 pub struct Source {
-    /// The gateway's own file.
     pub own: OwnFile,
-    /// Reads it once more.
+    /// Reloads the local configuration from its file.
     pub again: keeper::Reread,
-    /// Nothing pushed counts this time.
+    /// Whether the edge was started with `--ignore-pushed`.
     pub local_only: bool,
 }
 
-/// Runs an edge until it is asked to stop. Returns when everything is on disk and closed. What runs follows from the record
-/// of pushed configuration. On SIGHUP the gateway's own file is read once more, and what can take effect at once does.
+/// Runs the edge until it receives a stop signal, and returns once all data is on disk and all files are closed.
+///
+/// The trial record determines which configuration runs. SIGHUP reloads the local configuration and applies every
+/// change that needs no restart.
 pub fn edge(source: Source, logs: Logs) -> Result<(), AppError> {
-    // Ports before anything slow: a mistake in the address shows at once. A taken port may be free a moment later,
-    // when the process before this one has ended. Nothing pushed can change an address; and a start that fails here
-    // is not counted as one of a document on trial.
+    // Bind the ports before any slow work, so that a wrong address fails immediately. A port in use may be free a
+    // moment later, when the previous process has exited. A pushed document cannot change the addresses, so a failure
+    // here does not count as a start of a document on trial.
     let own = source.own.alone();
     let http = Listener::bind(&own.http).map_err(unavailable)?.beside(own.mqtt.max_connections);
     let mqtt = mqtt::Listener::bind(&own.mqtt, own.http.max_connections).map_err(unavailable)?;
@@ -133,7 +133,8 @@ async fn run_edge(source: Source, choice: Choice, Ports { http, mqtt }: Ports, l
         ready: Arc::new(AtomicBool::new(true)),
         downlink: status.clone(),
     };
-    // First: whoever asks a gateway that has just become ready is told what is committed.
+    // Start the config agent first, so that the status shows the committed configuration as soon as the gateway is
+    // ready.
     choice.keep(source, kept(live, status, clock, commands.clone(), &metrics), &metrics, hang_up)?;
     inference.settle().await;
     mqtt.start(&ingest, around, &metrics);
@@ -142,14 +143,13 @@ async fn run_edge(source: Source, choice: Choice, Ports { http, mqtt }: Ports, l
     close([&ingest, &uplink, &spans], (&commands, &programs, &hub), &outbox).await
 }
 
-/// What sends spans, and ends after everything that has any.
+/// Starts the span exporter in its own task group, which is stopped after all tasks that produce spans.
 fn start_spans(config: &EdgeConfig, clock: &Clock, metrics: &Metrics) -> Tasks {
     let tasks = Tasks::new();
     spans::start(&tasks, collector(config), clock, metrics);
     tasks
 }
 
-/// What the MQTT way in sees of the running edge.
 fn around<'c>(config: &'c EdgeConfig, live: &Live, commands: &Commands, tls: Option<ServerTls>) -> Surroundings<'c> {
     Surroundings {
         config,
@@ -163,7 +163,8 @@ fn around<'c>(config: &'c EdgeConfig, live: &Live, commands: &Commands, tls: Opt
     }
 }
 
-/// What keeps pushed configuration gets the running edge, and a link that outlives the way in: good-bye is said last.
+/// Builds the config agent's context. The control link runs in the uplink's task group, so it outlives ingest and can
+/// send the final `Leaving` report.
 fn kept(live: Live, status: Status, clock: Clock, commands: Commands, metrics: &Metrics) -> Kept<Live> {
     let link = Link::start(&live.uplink_tasks, clock.clone(), link::Meters::new(metrics));
     let inference = live.inference.clone();
@@ -171,7 +172,8 @@ fn kept(live: Live, status: Status, clock: Clock, commands: Commands, metrics: &
     Kept { tasks: live.tasks.clone(), live, link, status, clock, commands, inference, publisher }
 }
 
-/// Stops accepting, finishes what is in flight and commits it; then the uplink; the outbox last.
+/// Shuts down in order: ingest first, which finishes and commits in-flight requests, then the uplink, and the outbox
+/// last.
 async fn close(
     [ingest, uplink, spans]: [&Tasks; 3],
     kept: (&Commands, &Programs, &Hub),
@@ -187,12 +189,11 @@ async fn close(
     ended(&[ingest, uplink], in_time)
 }
 
-/// What an edge keeps on disk, and what reads and writes it.
+/// The edge's durable stores and the components that read and write them.
 struct State {
     outbox: Outbox,
     router: Router,
     commands: Commands,
-    /// What programs keep here.
     programs: Programs,
     hub: Hub,
     upstream: Upstream,
@@ -202,7 +203,7 @@ struct State {
 }
 
 impl State {
-    /// Opens all of it, and starts what looks after itself.
+    /// Opens all stores and starts their background tasks.
     fn open(
         config: &EdgeConfig,
         clock: &Clock,
@@ -230,7 +231,6 @@ impl State {
     }
 }
 
-/// Where an edge listens.
 struct Ports {
     http: Listener,
     mqtt: mqtt::Listener,
@@ -240,11 +240,11 @@ fn say_started(config: &EdgeConfig, http: SocketAddr) {
     let (version, dir) = (env!("CARGO_PKG_VERSION"), config.node.data_dir.display());
     tracing::info!(node = config.node.id, %http, data_dir = %dir, version, "edge started");
     if config.uplink.pulsar.is_empty() {
-        tracing::warn!("no uplink is configured (uplink.pulsar): events are kept on disk and go nowhere");
+        tracing::warn!("no uplink is configured (uplink.pulsar); events are stored on disk but not delivered");
     }
 }
 
-/// The certificate that devices see, where one is configured.
+/// Loads the server certificate for devices and watches it for changes. Returns `None` if no certificate is configured.
 fn server_tls(
     config: &EdgeConfig,
     tasks: &Tasks,
@@ -259,7 +259,6 @@ fn server_tls(
     Ok(Some(tls))
 }
 
-/// Where the spans of a gateway go.
 fn collector(config: &EdgeConfig) -> Collector {
     let Trace { otlp, token_file, ca_file, sample } = config.trace.clone();
     let trust = move || tls::web(ca_file.as_deref()).map_err(|e| format!("{e}; check trace.ca_file"));

@@ -1,4 +1,5 @@
-//! The gateway: takes events over HTTP and MQTT, keeps them on disk, and delivers each of them to Pulsar once and in order.
+//! The edge gateway: accepts events over HTTP and MQTT, stores them on disk, and delivers each one to Pulsar once and
+//! in order.
 //!
 //! ```text
 //! device ──HTTP, MQTT──► ingest ─► outbox ─► uplink ─► Pulsar
@@ -6,7 +7,7 @@
 //!                          └── 202 ◄─┘
 //! ```
 //!
-//! In the other direction come configuration and commands ([`downlink`]) and models ([`models`]).
+//! Configuration and commands ([`downlink`]) and models ([`models`]) travel in the opposite direction.
 
 pub mod app;
 pub mod downlink;

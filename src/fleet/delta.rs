@@ -1,4 +1,5 @@
-//! What a version's pack must carry: the chunks that no kept earlier version has, in pieces. [pure]
+//! Computes the contents of a model version's pack: the chunks that no stored earlier version has, grouped into
+//! pieces. [pure]
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -8,39 +9,37 @@ use super::index::{self, Entry, Index, PACKS_MAX, PackRef};
 use super::manifest::Signed;
 use super::pack::{self, PIECE_BYTES_MAX, PIECE_CHUNKS_MAX};
 
-/// A pack as it is to be published: first the head's messages, then the pieces'.
+/// The messages of a pack in publication order: first the pack header, then the pieces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// Of the whole version.
+    /// The index of the whole version, including chunks reused from earlier packs.
     pub index: Index,
-    /// The chunks of each piece, to be read from the file.
+    /// The chunks of each piece. Their data is read from the model file.
     pub pieces: Vec<Vec<Chunk>>,
-    /// Messages of the head.
+    /// Number of messages that carry the pack header.
     pub heads: u32,
 }
 
-/// Why a version cannot be laid out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaError {
-    /// The file is another one.
     #[error(
-        "the file has {found} bytes and the hash {hash}, which is not what its manifest says; publish the two together"
+        "the model file ({found} bytes, hash {hash}) does not match its manifest; publish the file that the manifest \
+         describes"
     )]
     OtherFile {
-        /// Its bytes.
         found: u64,
-        /// Its hash.
         hash: Hash,
     },
-    /// A chunk does not fit into a piece.
-    #[error("a chunk has {0} bytes, and a piece at most {PIECE_BYTES_MAX}; cut the file into shorter ones")]
+    #[error("a chunk has {0} bytes, the limit per piece is {PIECE_BYTES_MAX}; split the file into smaller chunks")]
     ChunkTooLong(u32),
 }
 
 impl Layout {
-    /// Of the file that `cut` is of. `kept` are the indexes of versions whose packs, and those that they name, are all
-    /// still there; those of other names, and of this version or later ones, are passed over. A piece has at most
-    /// `piece_bytes_max` bytes ([`PIECE_BYTES_MAX`] or less).
+    /// Lays out the pack for the chunked file `cut`.
+    ///
+    /// `kept` holds the indexes of versions whose packs, and all packs they reference, are still stored. Indexes of
+    /// other models, and of this or later versions, are ignored. A piece has at most `piece_bytes_max` bytes, capped at
+    /// [`PIECE_BYTES_MAX`].
     pub fn of(signed: &Signed, cut: &Cut, kept: &[&Index], piece_bytes_max: usize) -> Result<Self, DeltaError> {
         let manifest = signed.manifest();
         if (cut.size, cut.hash) != (manifest.size, manifest.blake3) {
@@ -81,8 +80,8 @@ impl Layout {
         Ok(Self { index, pieces, heads })
     }
 
-    /// As it was, from its index alone: how a publication that broke off goes on. `None`: the index does not say where all of
-    /// its own pack's chunks are, or not as [`Layout::of`] does.
+    /// Reconstructs the layout from the index alone, to resume an interrupted publication. Returns `None` if the index
+    /// does not place the chunks of its own pack the way [`PackLayout::of`] does.
     pub fn again(index: &Index) -> Option<Self> {
         let own = *index.packs.iter().find(|pack| pack.version == index.version)?;
         let mut pieces: Vec<Vec<Chunk>> = vec![Vec::new(); own.pieces as usize]; // at most CHUNKS_MAX
@@ -101,18 +100,18 @@ impl Layout {
         pieces.iter().all(fits).then(|| Self { index: index.clone(), pieces, heads: own.heads })
     }
 
-    /// Messages of the pack.
     pub fn places(&self) -> u32 {
         self.heads.saturating_add(u32::try_from(self.pieces.len()).unwrap_or(u32::MAX))
     }
 
-    /// The messages of the head.
+    /// Encodes the messages that carry the pack header.
     pub fn head(&self, signed: &Signed) -> Vec<Vec<u8>> {
         pack::encode_head(signed.envelope().encode().as_bytes(), &self.index, self.places())
     }
 }
 
-/// Which pack carries a chunk, and in which piece; of the newest packs as many as an index can name beside its own.
+/// Maps each reusable chunk to its pack and piece. Only the newest `PACKS_MAX - 1` packs count, since an index also
+/// references its own pack.
 fn carried<'i>(kept: impl Iterator<Item = &'i Index>, version: u64) -> HashMap<Hash, (PackRef, u32)> {
     let mut found: HashMap<Hash, (PackRef, u32)> = HashMap::new();
     let mut versions = BTreeSet::new();
@@ -129,7 +128,7 @@ fn carried<'i>(kept: impl Iterator<Item = &'i Index>, version: u64) -> HashMap<H
     found
 }
 
-/// Pieces that are being filled, one after the other.
+/// Groups chunks into pieces, filling one piece at a time.
 #[derive(Default)]
 struct Pieces {
     done: Vec<Vec<Chunk>>,
@@ -138,7 +137,7 @@ struct Pieces {
 }
 
 impl Pieces {
-    /// In which piece the chunk is carried.
+    /// Adds the chunk unless it is a duplicate, and returns the number of the piece that contains it.
     fn add(&mut self, chunk: &Chunk, bytes_max: usize) -> Result<u32, DeltaError> {
         if let Some(piece) = self.carried.get(&chunk.hash) {
             return Ok(*piece);

@@ -1,73 +1,71 @@
-//! What a node's measurements of a model must be: the gates of a roll-out. [pure]
+//! Evaluates rollout gates: limits on what a gateway measures for a new model version. [pure]
 //!
-//! All of it is measured on one node, since the version began to score there. A share is taken of all events, but of no fewer
-//! than [`Gates::events_min`]: a gate does not fall because the first of a few events was a bad one, and it falls as soon as no
-//! better ones could make up for it.
+//! Measurements are per node and start when the version begins scoring there. The denominator of a share is never less
+//! than [`Gates::events_min`]. One bad event among the first few therefore does not fail a gate, but the gate fails as
+//! soon as later events could no longer make up for the bad ones.
 
 use serde::{Deserialize, Serialize};
 
 use crate::artefact::Mode;
 use crate::plan::{ALL_PPM, Ppm};
 
-/// Events that a version must have scored on a node when the plan does not say: at fewer a share of 1 % says nothing.
+/// Default number of events that a version must score on a node. With fewer, a share of 1 % is meaningless.
 pub const EVENTS_MIN: u64 = 100;
 
-/// Bounds, all of them optional. Without any a node has succeeded when it says that it uses the version.
+/// Optional limits on a model version's measurements. Without any, a node succeeds as soon as it reports that it uses
+/// the version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Gates {
-    /// Least events that the version has scored; without it [`EVENTS_MIN`] if any of the next four is there.
+    /// Minimum number of scored events. Defaults to [`EVENTS_MIN`] if a share or latency limit is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub events_min: Option<u64>,
-    /// Most events on which it failed, of those that it was asked about.
+    /// Maximum share of events for which scoring failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub errors_share_max_ppm: Option<Ppm>,
-    /// Most events with a score above the threshold, of those that it has scored.
+    /// Maximum share of scored events with a score above the alarm threshold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarms_share_max_ppm: Option<Ppm>,
-    /// Most events of which one version alone has a score above the threshold, of those that both have scored.
+    /// Maximum share of events on which the active and shadow versions disagree about an alarm, out of those that both
+    /// scored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disagreed_share_max_ppm: Option<Ppm>,
-    /// Longest mean time for which an event was held for its score, in microseconds.
+    /// Maximum mean time that an event waits for its score, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_mean_max_us: Option<u64>,
-    /// Most bytes by which what waits in the outbox has grown since the version was put to use.
+    /// Maximum growth of the outbox backlog since the version was put to use, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog_growth_max_bytes: Option<u64>,
 }
 
-/// What a node has measured of a version.
+/// Counters that a node reports for one model version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Measured {
-    /// Events that it has scored.
     pub scored: u64,
-    /// Events on which it failed.
+    /// Number of events for which scoring failed.
     pub failed: u64,
-    /// Of those that it has scored, above the threshold.
+    /// Number of scored events above the alarm threshold.
     pub alarms: u64,
-    /// Events that both versions have scored.
+    /// Number of events scored by both the active and the shadow version.
     pub compared: u64,
-    /// Of these, above the threshold by one alone.
+    /// Number of compared events for which only one version exceeded the threshold.
     pub disagreed: u64,
-    /// For how long events were held for their scores, in microseconds, all together.
+    /// Total time that events waited for their scores, in microseconds.
     pub held_us: u64,
-    /// Bytes by which what waits in the outbox has grown.
+    /// Growth of the outbox backlog, in bytes.
     pub backlog_growth: u64,
 }
 
-/// What a gate says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Judged {
-    /// It has not scored enough events.
+    /// The version has not scored enough events yet.
     Waits,
-    /// All is within bounds.
     Passed,
-    /// It is past a bound; in words.
+    /// A limit was exceeded. Contains a human-readable explanation.
     Failed(String),
 }
 
 impl Gates {
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -76,33 +74,32 @@ impl Gates {
         [self.errors_share_max_ppm, self.alarms_share_max_ppm, self.disagreed_share_max_ppm].into_iter().flatten()
     }
 
-    /// Whether what a roll-out brings can be measured; the error is a sentence.
+    /// Checks that the gates apply to a rollout with this model `mode` (`None` for a configuration rollout).
     pub fn check(&self, mode: Option<Mode>) -> Result<(), &'static str> {
         match mode {
             _ if self.is_empty() => Ok(()),
-            None => Err("gates are measured on models: a roll-out of a document has none"),
+            None => Err("gates apply only to model rollouts, not to configuration rollouts"),
             Some(Mode::Off) => {
-                Err("gates are measured on a version that scores: a roll-out that takes one away has none")
+                Err("gates do not apply to a rollout that removes a model version")
             }
             Some(Mode::Active) if self.disagreed_share_max_ppm.is_some() => {
-                Err("only a version that runs beside another one can disagree with it: roll it out as a shadow first")
+                Err("the disagreement gate applies only to shadow versions; roll the version out as a shadow first")
             }
             Some(_) => Ok(()),
         }
     }
 
-    /// Least events.
     pub fn events_min(&self) -> u64 {
         let is_scored = self.shares().next().is_some() || self.held_mean_max_us.is_some();
         self.events_min.unwrap_or(if is_scored { EVENTS_MIN } else { 0 })
     }
 
-    /// Whether a node that has measured this has succeeded.
+    /// Evaluates the gates against one node's measurements.
     pub fn judge(&self, m: &Measured) -> Judged {
         let (min, asked) = (self.events_min(), m.scored.saturating_add(m.failed));
         if let Some(max) = self.backlog_growth_max_bytes.filter(|max| m.backlog_growth > *max) {
             return Judged::Failed(format!(
-                "backlog: it has grown by {} bytes, the gate is {}",
+                "backlog: grew by {} bytes, the gate is {}",
                 thousands(m.backlog_growth),
                 thousands(max)
             ));
@@ -123,7 +120,7 @@ impl Gates {
             && u128::from(m.held_us) > u128::from(max) * u128::from(asked)
         {
             return Judged::Failed(format!(
-                "time: events were held for {} µs on average of {}, the gate is {} µs",
+                "latency: events waited {} µs on average over {} events, the gate is {} µs",
                 thousands(m.held_us / asked),
                 thousands(asked),
                 thousands(max)
@@ -134,7 +131,7 @@ impl Gates {
     }
 }
 
-/// With one digit after the point at most.
+/// Formats a ratio as a percentage with at most one decimal, or more if it would otherwise round to zero.
 fn percent(count: u64, all: u64) -> String {
     let share = (count as f64 / all.max(1) as f64 * 1_000.0).round() / 10.0;
     if share == 0.0 && count > 0 { format!("{}", count as f64 / all.max(1) as f64 * 100.0) } else { format!("{share}") }
@@ -178,7 +175,7 @@ mod tests {
         })
     }
 
-    /// Whether the bound is kept when so many more events come and all of them are good.
+    /// Returns whether the limit can still be met if all remaining events up to `min` are good.
     fn can_be_kept(count: u64, all: u64, max: Option<Ppm>, min: u64) -> bool {
         let all = if all < min { min } else { all };
         max.is_none_or(|max| u128::from(count) * 1_000_000 <= u128::from(max) * u128::from(all))
@@ -201,7 +198,7 @@ mod tests {
             let judged = gates.judge(&m);
             prop_assert_eq!(matches!(judged, Judged::Failed(_)), !kept, "{:?}", judged);
             prop_assert_eq!(judged == Judged::Passed, kept && enough);
-            // The log takes its words.
+            // The failure reason must fit in the log.
             if let Judged::Failed(words) = judged {
                 prop_assert!(words.len() <= 512 && words.contains("the gate is"));
             }
@@ -229,14 +226,14 @@ mod tests {
         let measured = |scored, alarms| Measured { scored, alarms, ..Measured::default() };
         let words = "alarms: 12.4 % of 1,034 events, the gate is 5 %".to_owned();
         assert_eq!(gates.judge(&measured(1_034, 128)), Judged::Failed(words));
-        // Of the first hundred five may be alarms; with the sixth no better ones make up for it.
+        // Five of the first 100 events may be alarms. After a sixth, good events cannot compensate.
         assert_eq!(gates.judge(&measured(7, 5)), Judged::Waits);
         assert!(matches!(gates.judge(&measured(7, 6)), Judged::Failed(_)));
         assert_eq!(gates.judge(&measured(100, 5)), Judged::Passed);
         let backlog = Gates { backlog_growth_max_bytes: Some(1 << 20), ..Gates::default() };
         assert_eq!(backlog.judge(&Measured::default()), Judged::Passed, "of what does not score as well");
         let grown = Measured { backlog_growth: 1 << 21, ..Measured::default() };
-        let words = "backlog: it has grown by 2,097,152 bytes, the gate is 1,048,576".to_owned();
+        let words = "backlog: grew by 2,097,152 bytes, the gate is 1,048,576".to_owned();
         assert_eq!(backlog.judge(&grown), Judged::Failed(words));
         for (gates, mode, is_right) in [
             (backlog, Some(Mode::Active), true),

@@ -1,4 +1,4 @@
-//! BLAKE3 of a chunk or of a whole model: its name, and its proof. [pure]
+//! BLAKE3 hashes, which identify and verify chunks and whole model files. [pure]
 
 use std::fmt;
 
@@ -6,42 +6,37 @@ use serde::{Deserialize, Serialize};
 
 use tidegate_common::sys::hex::{parse_hex, show_hex};
 
-/// Bytes of a [`Hash`].
 pub const HASH_BYTES: usize = 32;
 
-/// BLAKE3, 256 bits.
+/// A 256-bit BLAKE3 hash, serialized as hexadecimal text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Hash([u8; HASH_BYTES]);
 
 impl Hash {
-    /// Of these bytes.
     pub fn of(bytes: &[u8]) -> Self {
         Self(*blake3::hash(bytes).as_bytes())
     }
 
-    /// From its bytes.
     pub const fn from_bytes(bytes: [u8; HASH_BYTES]) -> Self {
         Self(bytes)
     }
 
-    /// Its bytes.
     pub const fn bytes(&self) -> &[u8; HASH_BYTES] {
         &self.0
     }
 }
 
-/// Hashes what comes in parts.
+/// An incremental BLAKE3 hasher.
 #[derive(Default)]
 pub struct Hasher(blake3::Hasher);
 
 impl Hasher {
-    /// The next part.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// Of everything so far.
+    /// Returns the hash of all input so far.
     pub fn hash(&self) -> Hash {
         Hash(*self.0.finalize().as_bytes())
     }
@@ -63,7 +58,7 @@ impl TryFrom<String> for Hash {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        parse_hex(&text).map(Self).ok_or("a BLAKE3 hash has 64 hexadecimal digits")
+        parse_hex(&text).map(Self).ok_or("a BLAKE3 hash must have 64 hexadecimal digits")
     }
 }
 

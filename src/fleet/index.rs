@@ -1,4 +1,4 @@
-//! The index of a version: its chunks in the file's order, and where each is to be had. [pure]
+//! The index of a model version: its chunks in file order, and the pack and piece that hold each one. [pure]
 //!
 //! ```text
 //! "TGMI" 1  name length u8  name  version u64  size u64  blake3 [32]
@@ -6,8 +6,8 @@
 //! chunks u32    { blake3 [32]  length u32  pack u16  piece u32 }
 //! crc32 u32     of everything before
 //! ```
-//! Little endian. It is not signed: [`Index::fits`] holds it against the manifest, and what it says of chunks is proven
-//! by their hashes. The CRC finds a disk's errors, not an enemy's.
+//! Integers are little-endian. The index is not signed: [`ChunkIndex::check_manifest`] compares it with the manifest,
+//! and chunks are verified by their hashes. The CRC detects disk errors, not tampering.
 
 use std::collections::HashMap;
 
@@ -19,44 +19,44 @@ use super::pack::HEADS_MAX;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Most packs that the chunks of one version may come from. A version that needs more carries the oldest ones' itself.
+/// Maximum number of packs that one version references. Chunks from older packs are copied into the version's own pack.
 pub const PACKS_MAX: usize = 256;
 
 const MAGIC: &[u8; 5] = b"TGMI\x01";
 const FIXED_BYTES: usize = MAGIC.len() + 1 + 8 + 8 + HASH_BYTES + 2 + 4 + 4;
 const PACK_BYTES: usize = 8 + 4 + 4;
 
-/// Bytes of one chunk's entry.
+/// Encoded size of one chunk entry, in bytes.
 pub const ENTRY_BYTES: usize = HASH_BYTES + 4 + 2 + 4;
 
-/// Largest index, in bytes: 2.8 MB.
+/// Maximum encoded size of an index, in bytes (2.8 MB).
 pub const INDEX_BYTES_MAX: usize = FIXED_BYTES + NAME_BYTES_MAX + PACKS_MAX * PACK_BYTES + CHUNKS_MAX * ENTRY_BYTES;
 
-/// A pack that chunks come from.
+/// A reference to a pack that contains chunks of this version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PackRef {
-    /// The version whose pack it is.
+    /// The model version that published the pack.
     pub version: u64,
-    /// Messages of its head.
+    /// Number of messages that carry the pack header.
     pub heads: u32,
-    /// Messages after them, one piece each.
+    /// Number of messages after the pack header, each with one piece.
     pub pieces: u32,
 }
 
-/// One chunk of the file.
+/// The index entry of one chunk: its hash, length and location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Names and proves it.
     pub hash: Hash,
-    /// In bytes, at least 1.
+    /// Length in bytes, at least 1.
     pub length: u32,
-    /// Which of [`Index::packs`] carries it.
+    /// Position in [`ChunkIndex::packs`] of the pack that contains the chunk.
     pub pack: u16,
-    /// In which of its pieces, from 0.
+    /// Zero-based number of the piece within that pack.
     pub piece: u32,
 }
 
-/// The chunks of one version. All of it is within its bounds: only [`Index::decode`] and [`super::delta`] make one.
+/// The chunk list of one model version. Always valid, because only [`ChunkIndex::decode`] and [`super::delta`]
+/// construct it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Index {
     pub(super) name: Name,
@@ -67,7 +67,7 @@ pub struct Index {
     pub(super) entries: Vec<Entry>,
 }
 
-/// What tests change in an index, to make one that lies.
+/// Mutable access to the fields of an index, so that tests can corrupt it.
 #[cfg(any(test, feature = "testing"))]
 pub struct Parts<'i> {
     pub version: &'i mut u64,
@@ -78,59 +78,50 @@ pub struct Parts<'i> {
 
 #[cfg(any(test, feature = "testing"))]
 impl Index {
-    /// See [`Parts`].
     pub fn parts(&mut self) -> Parts<'_> {
         Parts { version: &mut self.version, size: &mut self.size, packs: &mut self.packs, entries: &mut self.entries }
     }
 }
 
-/// Why bytes are no index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
-    /// They are something else, or a later version's.
-    #[error("this is no model's index that this version of tidegate reads")]
+    #[error("the data is not a model index, or its format is not supported by this version of tidegate")]
     Foreign,
-    /// More bytes than an index may have.
-    #[error("the model's index has {0} bytes, at most {INDEX_BYTES_MAX} are taken")]
+    #[error("the model index has {0} bytes, the limit is {INDEX_BYTES_MAX}")]
     TooLarge(usize),
-    /// They end too early, go on after the end, or were changed.
-    #[error("the model's index is damaged; get it again")]
+    #[error("the model index is damaged; download it again")]
     Damaged,
-    /// A field is out of its bounds.
-    #[error("the model's index has a wrong {0}; publish the version again")]
+    #[error("the model index has an invalid {0}; publish the version again")]
     Wrong(&'static str),
-    /// It is another version's, or its lengths do not add up to the model's.
-    #[error("the model's index is not the one of its manifest: another {0}; publish the version again")]
+    #[error("the {0} in the model index does not match the manifest; publish the version again")]
     OtherModel(&'static str),
 }
 
 impl Index {
-    /// The model.
     pub fn name(&self) -> &Name {
         &self.name
     }
 
-    /// Its version.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Bytes of the file: the sum of its chunks'.
+    /// Returns the file size in bytes, which is the sum of all chunk lengths.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Where chunks come from.
+    /// Returns the packs that contain the chunks of this version.
     pub fn packs(&self) -> &[PackRef] {
         &self.packs
     }
 
-    /// The chunks in the file's order.
+    /// Returns the chunk entries in file order.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }
 
-    /// The chunks with their offsets in the file, in bytes.
+    /// Iterates over the entries together with their byte offsets in the file.
     pub fn placed(&self) -> impl Iterator<Item = (u64, &Entry)> {
         self.entries.iter().scan(0, |end, entry| {
             let offset = *end;
@@ -139,12 +130,12 @@ impl Index {
         })
     }
 
-    /// The pack of an entry. It is there: the index is within its bounds.
+    /// Returns the pack that contains `entry`. Never `None` for an entry of this index.
     pub fn pack_of(&self, entry: &Entry) -> Option<&PackRef> {
         self.packs.get(usize::from(entry.pack))
     }
 
-    /// Where each distinct chunk occurs: the numbers of its entries.
+    /// Maps each distinct chunk hash to the numbers of the entries that have it.
     pub fn by_hash(&self) -> HashMap<Hash, Vec<u32>> {
         let mut found: HashMap<Hash, Vec<u32>> = HashMap::with_capacity(self.entries.len());
         for (number, entry) in (0..).zip(&self.entries) {
@@ -153,7 +144,7 @@ impl Index {
         found
     }
 
-    /// Whether it is of the model that the manifest names.
+    /// Checks that the name, version, size and hash match the manifest.
     pub fn fits(&self, manifest: &Manifest) -> Result<(), IndexError> {
         let other = |what| Err(IndexError::OtherModel(what));
         match self {
@@ -165,7 +156,6 @@ impl Index {
         }
     }
 
-    /// As bytes.
     pub fn encode(&self) -> Vec<u8> {
         let capacity = encoded_bytes(&self.name, self.packs.len(), self.entries.len());
         let mut to = Vec::with_capacity(capacity);
@@ -194,7 +184,7 @@ impl Index {
         to
     }
 
-    /// Reads bytes that anybody may have written. Takes memory for what is there, not for what it says is there.
+    /// Decodes an index from untrusted bytes. Allocation is bounded by the input length, not by the counts it declares.
     pub fn decode(bytes: &[u8]) -> Result<Self, IndexError> {
         if bytes.len() > INDEX_BYTES_MAX {
             return Err(IndexError::TooLarge(bytes.len()));
@@ -214,7 +204,7 @@ impl Index {
         Ok(read)
     }
 
-    /// Whether all of it is within its bounds.
+    /// Validates the ranges of all fields and their consistency with each other.
     fn check(&self) -> Result<(), IndexError> {
         let fits = |fits: bool, what| if fits { Ok(()) } else { Err(IndexError::Wrong(what)) };
         fits((1..=VERSION_MAX).contains(&self.version), "version")?;
@@ -222,16 +212,16 @@ impl Index {
         fits(self.packs.len() <= PACKS_MAX, "number of packs")?;
         fits(self.entries.len() <= CHUNKS_MAX, "number of chunks")?;
         for pack in &self.packs {
-            fits((1..=VERSION_MAX).contains(&pack.version), "pack's version")?;
-            fits((1..=HEADS_MAX).contains(&pack.heads), "number of a pack's heads")?;
-            fits(pack.pieces as usize <= CHUNKS_MAX, "number of a pack's pieces")?;
+            fits((1..=VERSION_MAX).contains(&pack.version), "pack version")?;
+            fits((1..=HEADS_MAX).contains(&pack.heads), "pack header message count")?;
+            fits(pack.pieces as usize <= CHUNKS_MAX, "pack piece count")?;
         }
         let (mut size, mut lengths) = (0, HashMap::with_capacity(self.entries.len()));
         for entry in &self.entries {
-            fits((1..=Sizes::STANDARD.max).contains(&(entry.length as usize)), "chunk's length")?;
-            fits(self.pack_of(entry).is_some_and(|pack| entry.piece < pack.pieces), "chunk's place")?;
+            fits((1..=Sizes::STANDARD.max).contains(&(entry.length as usize)), "chunk length")?;
+            fits(self.pack_of(entry).is_some_and(|pack| entry.piece < pack.pieces), "chunk location")?;
             let one = (entry.length, entry.pack, entry.piece);
-            fits(*lengths.entry(entry.hash).or_insert(one) == one, "chunk, told in two ways")?;
+            fits(*lengths.entry(entry.hash).or_insert(one) == one, "duplicate chunk entry")?;
             size += u64::from(entry.length);
         }
         fits(size == self.size, "size")
@@ -257,7 +247,7 @@ fn read(name: Name, from: &mut FieldReader<'_>) -> Option<Index> {
     Some(Index { name, version, size, blake3, packs, entries })
 }
 
-/// Bytes of the index of so many packs and chunks.
+/// Returns the encoded size of an index with the given numbers of packs and entries.
 pub(super) fn encoded_bytes(name: &Name, packs: usize, entries: usize) -> usize {
     FIXED_BYTES + name.as_str().len() + packs * PACK_BYTES + entries * ENTRY_BYTES
 }

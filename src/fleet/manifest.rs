@@ -1,11 +1,11 @@
-//! The manifest: which bytes a version of a model is, signed by who made it. [pure]
+//! The model manifest: a signed description of a model version's size, hash and format. [pure]
 //!
 //! ```json
 //! {"name":"press-anomaly","version":7,"format":"onnx","size":52428800,"blake3":"<64 hexadecimal digits>",
 //!  "parent":6,"metadata":{"trained_on":"lake/2026-10","recall":"0.91"}}
 //! ```
-//! in a DSSE envelope of the payload type [`MEDIA_TYPE`], by an *artefact key*. Any tool with Ed25519, BLAKE3 and JSON
-//! can make one: nothing in it depends on how the file is cut or travels.
+//! The JSON is wrapped in a DSSE envelope of type [`MEDIA_TYPE`] and signed with an *artifact key*. It does not depend
+//! on how the file is chunked or transferred, so any tool with Ed25519, BLAKE3 and JSON can create a manifest.
 
 use std::collections::BTreeMap;
 
@@ -20,87 +20,79 @@ pub use crate::artefact::model::{NAME_BYTES_MAX, Name};
 use crate::artefact::{Digest, Envelope, KeyId, Role, SecretKey, Trust, json};
 use tidegate_config::overlay::VERSION_MAX;
 
-/// The payload type: part of what is signed, so that a signature for anything else is none for a model.
+/// The DSSE payload type of a manifest. It is signed too, so a signature for another type is not valid for a model.
 pub const MEDIA_TYPE: &str = "application/vnd.tidegate.model.v1+json";
 
-/// Largest manifest, in bytes of JSON: all the metadata there may be, escaped.
+/// Maximum size of a manifest's JSON in bytes, enough for the largest allowed metadata after escaping.
 pub const MANIFEST_BYTES_MAX: usize = 64 * 1024;
 
-/// Largest envelope around one: base64, and eight signatures with long key ids.
+/// Maximum size of a manifest's envelope in bytes: the base64 payload plus eight signatures with long key IDs.
 pub const ENVELOPE_BYTES_MAX: usize = MANIFEST_BYTES_MAX.div_ceil(3) * 4 + 4 * 1024;
 
-/// Most entries of metadata.
+/// Maximum number of metadata entries in a manifest.
 pub const METADATA_MAX: usize = 32;
 
-/// Longest key of metadata, in bytes.
+/// Maximum length of a metadata key, in bytes.
 pub const METADATA_KEY_BYTES_MAX: usize = 64;
 
-/// Longest value of metadata, in bytes: a sentence, an address.
+/// Maximum length of a metadata value in bytes, enough for a sentence or a URL.
 pub const METADATA_VALUE_BYTES_MAX: usize = 512;
 
-/// Longest foreign text that is repeated in an error.
+/// Maximum number of characters of untrusted input quoted in an error message.
 const ECHO_MAX: usize = 64;
 
-/// What the file is.
+/// The file format of a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
-    /// ONNX: the gateway itself can run it.
+    /// An ONNX model, which the gateway can run itself.
     Onnx,
-    /// Anything; some program on the gateway knows.
+    /// Any other format, to be loaded by another program on the gateway.
     Opaque,
 }
 
-/// Which bytes a version of a model is. An unknown field could restrict it: it is refused.
+/// The description of one model version. Unknown fields are rejected, because they could restrict its use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// The model.
     pub name: Name,
-    /// Grows with every version of the name, from 1.
+    /// Starts at 1 and increases with each version of the model.
     pub version: u64,
-    /// What the file is.
     pub format: Format,
-    /// Bytes of the file, at least 1.
+    /// File size in bytes, at least 1.
     pub size: u64,
-    /// Of the whole file.
+    /// Hash of the whole model file.
     pub blake3: Hash,
-    /// The version it was made from.
+    /// The version that this one was derived from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<u64>,
-    /// For people and dashboards: what it was trained on, how good it is.
+    /// Free-form information for people and dashboards, such as training data or accuracy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
 }
 
-/// Why something is no manifest that may be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// No envelope.
-    #[error("the model's manifest cannot be read: {0}; sign it again")]
+    #[error("cannot read the model manifest: {0}; sign it again")]
     Envelope(#[from] EnvelopeError),
-    /// It is something else.
-    #[error("the model's manifest is signed as {found:?}; sign it as {MEDIA_TYPE:?}")]
+    #[error("the model manifest is signed as {found:?}; sign it as {MEDIA_TYPE:?}")]
     OtherType { found: String },
-    /// There is no signature.
-    #[error("the model's manifest is not signed; sign it with a key of {}", Role::Artefact.key())]
+    #[error("the model manifest is not signed; sign it with a key from {}", Role::Artefact.key())]
     Unsigned,
-    /// Nobody here knows the key, or it is for something else.
-    #[error("the model's manifest is signed by {key}, which is no key of {}; sign it with one", Role::Artefact.key())]
+    /// The signing key is unknown or has a different role.
+    #[error("the model manifest is signed by {key}, which is not in {}; sign it with a key listed there", Role::Artefact.key())]
     UnknownKey { key: String },
-    /// The key is no longer trusted.
-    #[error("the model's manifest is signed by {key}, which is revoked; sign it again with another key")]
+    #[error("the model manifest is signed by the revoked key {key}; sign it again with another key")]
     RevokedKey { key: KeyId },
-    /// The signature is not that key's for this manifest.
-    #[error("the signature of the model's manifest by {key} is wrong: it was changed; get it again from its source")]
+    #[error("the signature by {key} does not match the model manifest, which was modified; get the manifest again from \
+         its source")]
     BadSignature { key: KeyId },
-    /// The payload is wrong.
-    #[error("the model's manifest {why}; make and sign it again")]
+    #[error("the model manifest {why}; create and sign it again")]
     Malformed { why: String },
 }
 
 impl ManifestError {
-    /// A code for machines, as `downlink::artefact::Refusal` has them.
+    /// Returns a machine-readable error code. The codes match those of [`crate::artifact::Rejection`].
     pub fn code(&self) -> &'static str {
         match self {
             Self::Envelope(_) | Self::Malformed { .. } => "malformed",
@@ -114,35 +106,34 @@ impl ManifestError {
 }
 
 impl Manifest {
-    /// Whether all of it is within its bounds; the error is a part of a sentence.
+    /// Validates all fields against their limits. The error text continues the phrase "the model manifest".
     pub fn check(&self) -> Result<(), String> {
         let version = |what: &str, version: u64| match (1..=VERSION_MAX).contains(&version) {
             true => Ok(()),
-            false => Err(format!("has the {what} {version}, not one from 1 to {VERSION_MAX}")),
+            false => Err(format!("has the {what} {version}, expected 1 to {VERSION_MAX}")),
         };
         version("version", self.version)?;
         self.parent.map_or(Ok(()), |parent| version("parent", parent))?;
         if !(1..=MODEL_BYTES_MAX).contains(&self.size) {
-            return Err(format!("has the size {}, not one from 1 to {MODEL_BYTES_MAX} bytes", self.size));
+            return Err(format!("has the size {}, expected 1 to {MODEL_BYTES_MAX} bytes", self.size));
         }
         if self.metadata.len() > METADATA_MAX {
-            return Err(format!("has {} entries of metadata, at most {METADATA_MAX} are taken", self.metadata.len()));
+            return Err(format!("has {} metadata entries, the limit is {METADATA_MAX}", self.metadata.len()));
         }
         let fits = |text: &str, max| text.len() <= max && !text.chars().any(char::is_control);
         let fit = |(k, v): (&String, &String)| fits(k, METADATA_KEY_BYTES_MAX) && fits(v, METADATA_VALUE_BYTES_MAX);
         if !self.metadata.iter().all(fit) {
             return Err(format!(
-                "has metadata that is longer than {METADATA_KEY_BYTES_MAX} bytes for a key or {METADATA_VALUE_BYTES_MAX} \
-                 for a value, or not one line"
+                "has metadata with a control character, a key over {METADATA_KEY_BYTES_MAX} bytes or a value over \
+                 {METADATA_VALUE_BYTES_MAX} bytes"
             ));
         }
         Ok(())
     }
 
-    /// Signs it.
     pub fn sign(&self, key: &SecretKey) -> Result<Envelope, ManifestError> {
         self.check().map_err(|why| ManifestError::Malformed { why })?;
-        // Strings and numbers: cannot fail.
+        // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(self).unwrap_or_default();
         let signature = key.sign(&pae(MEDIA_TYPE, &payload));
         let envelope = serde_json::json!({
@@ -153,7 +144,7 @@ impl Manifest {
         Ok(Envelope::decode(envelope.to_string().as_bytes())?)
     }
 
-    /// What an envelope's bytes say, whoever signed them: to look at, never to act on.
+    /// Parses the manifest in an envelope without verifying signatures. Use the result only for display.
     pub fn unverified(bytes: &[u8]) -> Option<Self> {
         let envelope = Envelope::decode(bytes).ok().filter(|envelope| envelope.payload_type() == MEDIA_TYPE)?;
         Self::read(envelope.unverified_payload()).ok()
@@ -167,7 +158,7 @@ impl Manifest {
     }
 }
 
-/// A manifest that a trusted key has signed. Only [`Signed::verify`] makes one.
+/// A manifest signed by a trusted key. Only [`SignedManifest::verify`] constructs it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signed {
     manifest: Manifest,
@@ -176,11 +167,13 @@ pub struct Signed {
 }
 
 impl Signed {
-    /// Reads an envelope's bytes; one artefact key that is not revoked must have signed it. The id beside a signature is
-    /// a hint (DSSE protocol.md, KEYID): it only chooses the keys to try. Without one all are tried.
+    /// Parses an envelope and verifies that an unrevoked artifact key signed it.
+    ///
+    /// A signature's key ID is only a hint that selects the keys to try (DSSE protocol.md, KEYID). Without an ID, all
+    /// keys are tried.
     pub fn verify(bytes: &[u8], trust: &Trust) -> Result<Self, ManifestError> {
         if bytes.len() > ENVELOPE_BYTES_MAX {
-            let why = format!("has {} bytes with its signatures, at most {ENVELOPE_BYTES_MAX} are taken", bytes.len());
+            let why = format!("has {} bytes including signatures, the limit is {ENVELOPE_BYTES_MAX}", bytes.len());
             return Err(ManifestError::Malformed { why });
         }
         let envelope = Envelope::decode(bytes)?;
@@ -193,28 +186,27 @@ impl Signed {
         Ok(Self { manifest, envelope, signer })
     }
 
-    /// What was signed.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// As it came, to be verified again wherever it goes.
+    /// Returns the original envelope, so that the next recipient can verify it again.
     pub fn envelope(&self) -> &Envelope {
         &self.envelope
     }
 
-    /// Whose signature was found good.
+    /// Returns the ID of the key whose signature was verified.
     pub fn signer(&self) -> KeyId {
         self.signer
     }
 
-    /// Of what was signed: how an assignment names it.
+    /// Returns the digest of the signed payload, which assignments use to refer to the manifest.
     pub fn digest(&self) -> Digest {
         Digest::of(self.envelope.unverified_payload())
     }
 }
 
-/// Whose good signature there is; else what is wrong with the signature that is closest to a good one.
+/// Returns the key with a valid signature, or else the error of the signature that came closest to being valid.
 fn signer(envelope: &Envelope, trust: &Trust) -> Result<KeyId, ManifestError> {
     let signed = envelope.signed_bytes();
     let mut failure = ManifestError::Unsigned;
@@ -239,7 +231,7 @@ fn signer(envelope: &Envelope, trust: &Trust) -> Result<KeyId, ManifestError> {
     Err(failure)
 }
 
-/// The greater, the closer to a good signature.
+/// Ranks a verification error. A higher rank means closer to a valid signature.
 fn rank(failure: &ManifestError) -> u8 {
     match failure {
         ManifestError::BadSignature { .. } => 3,

@@ -1,31 +1,32 @@
-//! What devices, commands and their ids may be called. [pure]
+//! Validates device names, command names, command IDs and content types. [pure]
 
-/// Longest device name: it is a part of paths and topics, and of every record about the device.
+/// Maximum length of a device name in bytes. The name appears in paths, topics and every record about the device.
 pub const DEVICE_BYTES_MAX: usize = 256;
 
-/// Longest id: a UUID has 36.
+/// Maximum length of a command ID in bytes. A UUID needs 36.
 pub const ID_BYTES_MAX: usize = 64;
 
-/// Longest name of a command.
+/// Maximum length of a command name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
 
-/// Longest content type.
+/// Maximum length of a content type, in bytes.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 
-/// Whether `device` can be addressed: it is one level of a topic (MQTT 5.0 §4.7.1) and one segment of a path.
-/// The error is a sentence for the sender.
+/// Checks that `device` is usable as one topic level (MQTT 5.0 §4.7.1) and as one path segment. The error text is meant
+/// for the sender.
 pub fn check_device(device: &str) -> Result<(), String> {
-    check_text("the device's name", device, DEVICE_BYTES_MAX)?;
+    check_text("the device name", device, DEVICE_BYTES_MAX)?;
     if device.contains(['/', '+', '#']) || device.starts_with('$') {
         return Err(format!(
-            "device {device:?} cannot be addressed: its name is one level of an MQTT topic, without /, + and #, not \
-             beginning with $"
+            "device {device:?} cannot be addressed in an MQTT topic; use a name without /, + or # that does not \
+             start with $"
         ));
     }
     Ok(())
 }
 
-/// Whether `id` can name a command in paths, topics and `Last-Event-ID`. The error is a sentence for the sender.
+/// Checks that `id` can identify a command in paths, topics and `Last-Event-ID`. The error text is meant for the
+/// sender.
 pub fn check_id(id: &str) -> Result<(), String> {
     let good = !id.is_empty()
         && id.len() <= ID_BYTES_MAX
@@ -34,17 +35,17 @@ pub fn check_id(id: &str) -> Result<(), String> {
     if good {
         return Ok(());
     }
-    Err(format!("id {id:?} is no valid id; use 1 to {ID_BYTES_MAX} letters, digits or - _ . ~, or leave it out"))
+    Err(format!("command id {id:?} is invalid; use 1 to {ID_BYTES_MAX} letters, digits or - _ . ~, or leave it out"))
 }
 
-/// Whether `name` can be a command's name. The error is a sentence for the sender.
+/// Checks that a command name is not empty, not too long and free of control characters.
 pub fn check_name(name: &str) -> Result<(), String> {
-    check_text("the command's name", name, NAME_BYTES_MAX)
+    check_text("the command name", name, NAME_BYTES_MAX)
 }
 
-/// Whether `text` can be a content type. The error is a sentence for the sender.
+/// Checks that `text` is usable as the value of a `Content-Type` header.
 pub fn check_content_type(text: &str) -> Result<(), String> {
-    // It becomes a header's value: visible ASCII and spaces (RFC 9110 §5.5).
+    // A header value may contain only visible ASCII and spaces (RFC 9110 §5.5).
     let good = text.bytes().all(|b| b.is_ascii_graphic() || b == b' ');
     check_text("the content type", text, CONTENT_TYPE_BYTES_MAX)?;
     if good { Ok(()) } else { Err(format!("the content type {text:?} has characters that are not ASCII")) }
@@ -55,10 +56,10 @@ fn check_text(what: &str, text: &str, max: usize) -> Result<(), String> {
         return Err(format!("{what} is empty"));
     }
     if text.len() > max {
-        return Err(format!("{what} has {} bytes; at most {max} are taken", text.len()));
+        return Err(format!("{what} has {} bytes, the limit is {max}", text.len()));
     }
     if text.chars().any(char::is_control) {
-        return Err(format!("{what} {text:?} has a control character"));
+        return Err(format!("{what} {text:?} contains a control character"));
     }
     Ok(())
 }

@@ -1,47 +1,47 @@
-//! What orders the assignments of a node. [pure]
+//! Assignment numbers, which put a node's assignments in order. [pure]
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The number of an assignment, in the epoch of the keyring that was in force when it was made: whatever was numbered in an
-/// epoch is older than all of the next one. A root key raises the epoch, so numbers that a stolen controller key has used up
-/// can be left behind.
+/// The position of an assignment in a node's history, ordered by keyring epoch and then by counter.
+///
+/// Only a root key can raise the epoch. Doing so recovers from a stolen controller key that has used up the counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Number {
-    /// The keyring's; not written while it is 0, so that the version before reads it.
+    /// The keyring epoch. Omitted when 0, so that the previous release can read the number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// Grows with every assignment to the node; 0: there is none yet.
+    /// Increases with every assignment to the node. 0 means no assignment yet.
     #[serde(rename = "number")]
     pub n: u64,
 }
 
 impl Number {
-    /// Number `n` of `epoch`.
     pub const fn new(epoch: u64, n: u64) -> Self {
         Self { epoch, n }
     }
 
-    /// The one before, so that this one may come again; of the first of an epoch none that anything has.
+    /// Returns the preceding number, so that `self` can be accepted again. For the first of an epoch, that is an unused
+    /// number.
     pub const fn before(self) -> Self {
         Self { n: self.n.saturating_sub(1), ..self }
     }
 
-    /// Whether nothing was ever assigned.
+    /// Returns `true` if nothing was ever assigned.
     pub const fn is_none(self) -> bool {
         self.epoch == 0 && self.n == 0
     }
 }
 
-/// Of the first epoch, as long as no keyring says otherwise.
+/// Creates a number in epoch 0, which applies until a keyring raises the epoch.
 impl From<u64> for Number {
     fn from(n: u64) -> Self {
         Self::new(0, n)
     }
 }
 
-/// "7", or "7 of epoch 2".
+/// Formats the number as "7" or "7 of epoch 2".
 impl fmt::Display for Number {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.epoch {
@@ -51,8 +51,8 @@ impl fmt::Display for Number {
     }
 }
 
-/// For fields that are not written while they are 0.
-#[allow(clippy::trivially_copy_pass_by_ref)] // as serde calls it
+/// Predicate for `skip_serializing_if` that omits fields with the value 0.
+#[allow(clippy::trivially_copy_pass_by_ref)] // serde passes a reference
 pub fn is_zero(n: &u64) -> bool {
     *n == 0
 }

@@ -1,12 +1,13 @@
-//! A pack: the messages of one topic that carry a version's manifest, its index, and the chunks no kept one had. [pure]
+//! Encodes and decodes packs: the messages that carry a model version's manifest, index and new chunks. [pure]
 //!
 //! ```text
-//! every message   "TGMP" 1  kind u8  place u32  places u32  …
-//! kind 1, head    …  a part of the head, in order:  length u32  manifest length u32  manifest (envelope)  index
+//! every message   "TGMP" 1  kind u8  position u32  message count u32  …
+//! kind 1, head    …  a part of the pack header, in order:  length u32  manifest length u32  manifest (envelope)  index
 //! kind 2, piece   …  chunks u16  { length u32 }  zstd of the chunks, one after the other
 //! ```
-//! Little endian. A message says its place, from 0, and how many the pack has: replication to another cluster keeps the
-//! order of messages, not their ids. Nothing here is signed: what a piece holds goes by its hashes, which are made here.
+//! Integers are little-endian. Each message carries its zero-based position and the pack's message count, because
+//! replication to another cluster preserves message order but not message IDs. Packs are not signed: chunks are
+//! identified by hashes that the decoder computes.
 
 use std::io;
 
@@ -14,34 +15,37 @@ use super::hash::Hash;
 use super::index::{INDEX_BYTES_MAX, Index, IndexError};
 use super::manifest;
 
-/// Longest part of a head, in bytes: with its header what a gateway takes of Pulsar as one message
+/// Maximum size of one part of a pack header in bytes, chosen so that the message fits the gateway's limit
 /// (`downlink::link::MESSAGE_BYTES_MAX`).
 pub const PART_BYTES_MAX: usize = (1 << 20) - HEADER_BYTES;
 
-/// Largest head, in bytes.
+/// Maximum size of a pack header, in bytes.
 pub const HEAD_BYTES_MAX: usize = 8 + manifest::ENVELOPE_BYTES_MAX + INDEX_BYTES_MAX;
 
-/// Most messages of a head.
+/// Maximum number of messages that a pack header spans.
 pub const HEADS_MAX: u32 = HEAD_BYTES_MAX.div_ceil(PART_BYTES_MAX) as u32;
 
-/// Most bytes of a piece before it is compressed: what is fetched again when the link ends in the middle of one.
+/// Maximum uncompressed size of a piece in bytes. This bounds how much is downloaded again after a disconnect.
 pub const PIECE_BYTES_MAX: usize = 256 << 10;
 
-/// Most chunks of a piece. Sixteen of the shortest fill one; the last chunks of files may be shorter.
+/// Maximum number of chunks in a piece. Sixteen chunks of minimum size fill a piece, but a file's last chunk may be
+/// shorter.
 pub const PIECE_CHUNKS_MAX: usize = 4096;
 
-/// Largest message, in bytes.
+/// Maximum size of a pack message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = HEADER_BYTES + PART_BYTES_MAX;
 
-/// zstd's. Weights hardly become smaller with more, and a version is compressed once.
+/// The default zstd level. Higher levels barely shrink model weights, and each version is compressed only once.
 pub const LEVEL: i32 = 9;
 
-/// zstd's for what repeats itself: trees, and floats that have few values. There a frame for each piece finds less than one
-/// for the whole file, by 5 to 20 %, and a search for the best matches makes up for it.
+/// The zstd level for repetitive data, such as trees and floats with few distinct values.
+///
+/// For such data, one frame per piece compresses 5 to 20 % worse than one frame per file. The higher level makes up for
+/// that.
 const REPEATING_LEVEL: i32 = 16;
 
-/// In percent of its bytes: a piece that becomes smaller than this repeats itself. Weights that use all of their bits have
-/// 88 and more, and another level gains nothing there.
+/// A piece counts as repetitive if it compresses to less than this percentage of its size. Full-precision weights stay
+/// at 88 % or more, and a higher level gains nothing for them.
 const REPEATING_PERCENT: usize = 80;
 
 const MAGIC: &[u8; 5] = b"TGMP\x01";
@@ -49,51 +53,39 @@ const HEADER_BYTES: usize = MAGIC.len() + 1 + 4 + 4;
 const HEAD: u8 = 1;
 const PIECE: u8 = 2;
 
-/// Why bytes are no message of a pack.
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
-    /// It is something else, or a later version's.
-    #[error("this is no message of a model's pack that this version of tidegate reads")]
+    #[error("the data is not a model pack message, or its format is not supported by this version of tidegate")]
     Foreign,
-    /// More bytes, chunks or messages than there may be.
-    #[error("the pack's {what}: {found}, at most {max} are taken; publish the version again")]
+    #[error("the model pack has {found} {what}, the limit is {max}; publish the version again")]
     TooMany {
-        /// Of which there are.
         what: &'static str,
-        /// As many as there are.
         found: usize,
-        /// As many as there may be.
         max: usize,
     },
-    /// It ends too early, or does not say the same everywhere.
-    #[error("the message of the model's pack is damaged: {0}; publish the version again")]
+    /// The message is truncated or inconsistent.
+    #[error("a message of the model pack is damaged: {0}; publish the version again")]
     Damaged(&'static str),
-    /// The head's index.
     #[error(transparent)]
     Index(#[from] IndexError),
 }
 
-/// One message.
 #[derive(Debug)]
 pub struct Message<'b> {
-    /// Which one it is, from 0.
+    /// Zero-based position of the message in its pack.
     pub place: u32,
-    /// Messages of the pack.
     pub places: u32,
-    /// What it carries.
     pub body: Body<'b>,
 }
 
-/// What a message carries.
 #[derive(Debug)]
 pub enum Body<'b> {
-    /// A part of the head, for a [`HeadReader`].
+    /// A part of the pack header, to be passed to a [`PackHeaderReader`].
     Head(&'b [u8]),
-    /// Some chunks.
     Piece(Piece),
 }
 
-/// Some chunks, each under the hash that it really has.
+/// The decompressed chunks of one message, with hashes computed from their actual content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     bytes: Vec<u8>,
@@ -101,7 +93,6 @@ pub struct Piece {
 }
 
 impl Piece {
-    /// The chunks, each with its hash.
     pub fn chunks(&self) -> impl Iterator<Item = (Hash, &[u8])> {
         let mut rest = &self.bytes[..];
         self.chunks.iter().map_while(move |(hash, length)| {
@@ -112,12 +103,12 @@ impl Piece {
     }
 }
 
-/// Writes a piece. The chunks must be within [`PIECE_BYTES_MAX`] and [`PIECE_CHUNKS_MAX`].
+/// Encodes a piece message. Fails if the chunks exceed [`PIECE_BYTES_MAX`] or [`PIECE_CHUNKS_MAX`].
 pub fn encode_piece(place: u32, places: u32, chunks: &[&[u8]]) -> io::Result<Vec<u8>> {
     let raw = chunks.concat();
     let count = u16::try_from(chunks.len()).ok().filter(|n| (1..=PIECE_CHUNKS_MAX).contains(&usize::from(*n)));
     let (Some(count), 1..=PIECE_BYTES_MAX) = (count, raw.len()) else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "these chunks are not a piece"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the chunks are empty or exceed the limits of one piece"));
     };
     let mut to = header(PIECE, place, places);
     to.extend_from_slice(&count.to_le_bytes());
@@ -128,7 +119,7 @@ pub fn encode_piece(place: u32, places: u32, chunks: &[&[u8]]) -> io::Result<Vec
     Ok(to)
 }
 
-/// One frame, which every version of tidegate reads.
+/// Compresses `raw` into a single zstd frame, which every version of tidegate can read.
 fn compress(raw: &[u8]) -> io::Result<Vec<u8>> {
     let quick = zstd::bulk::compress(raw, LEVEL)?;
     if quick.len() * 100 >= raw.len() * REPEATING_PERCENT {
@@ -138,20 +129,21 @@ fn compress(raw: &[u8]) -> io::Result<Vec<u8>> {
     Ok(if thorough.len() < quick.len() { thorough } else { quick })
 }
 
-/// Reads a message that anybody may have written. Takes at most [`PIECE_BYTES_MAX`] of memory, whatever it says.
+/// Decodes a pack message from untrusted bytes. Decompresses at most [`PIECE_BYTES_MAX`] bytes, whatever sizes it
+/// declares.
 pub fn decode(bytes: &[u8]) -> Result<Message<'_>, PackError> {
-    at_most("message's bytes", bytes.len(), MESSAGE_BYTES_MAX)?;
+    at_most("bytes in one message", bytes.len(), MESSAGE_BYTES_MAX)?;
     let (magic, rest) = bytes.split_first_chunk::<5>().ok_or(PackError::Foreign)?;
     if magic != MAGIC {
         return Err(PackError::Foreign);
     }
-    let short = PackError::Damaged("it ends too early");
+    let short = PackError::Damaged("it is truncated");
     let Some(([kind], rest)) = rest.split_first_chunk::<1>() else { return Err(short) };
     let Some((place, rest)) = rest.split_first_chunk::<4>() else { return Err(short) };
     let Some((places, rest)) = rest.split_first_chunk::<4>() else { return Err(short) };
     let (place, places) = (u32::from_le_bytes(*place), u32::from_le_bytes(*places));
     if place >= places {
-        return Err(PackError::Damaged("its place is after the last one"));
+        return Err(PackError::Damaged("its position is past the end of the pack"));
     }
     let body = match *kind {
         HEAD => Body::Head(rest),
@@ -162,7 +154,7 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, PackError> {
 }
 
 fn decode_piece(bytes: &[u8]) -> Result<Piece, PackError> {
-    let short = || PackError::Damaged("it ends too early");
+    let short = || PackError::Damaged("it is truncated");
     let (count, rest) = bytes.split_first_chunk::<2>().ok_or_else(short)?;
     let count = usize::from(u16::from_le_bytes(*count));
     at_most("chunks in one piece", count, PIECE_CHUNKS_MAX)?;
@@ -172,12 +164,12 @@ fn decode_piece(bytes: &[u8]) -> Result<Piece, PackError> {
     let total = lengths.iter().try_fold(0_usize, |sum, length| sum.checked_add(*length)).unwrap_or(usize::MAX);
     at_most("bytes in one piece", total, PIECE_BYTES_MAX)?;
     if lengths.is_empty() || lengths.contains(&0) {
-        return Err(PackError::Damaged("it has no chunk, or an empty one"));
+        return Err(PackError::Damaged("it has no chunks, or an empty chunk"));
     }
-    // The capacity is the bound: the decoder writes into it, and needs no window of its own.
-    let raw = zstd::bulk::decompress(compressed, total).map_err(|_| PackError::Damaged("it does not decompress"))?;
+    // The output buffer bounds memory use: the decoder writes directly into it and needs no separate window.
+    let raw = zstd::bulk::decompress(compressed, total).map_err(|_| PackError::Damaged("decompression failed"))?;
     if raw.len() != total {
-        return Err(PackError::Damaged("it has fewer bytes than it says"));
+        return Err(PackError::Damaged("its data is shorter than declared"));
     }
     let mut chunks = Vec::with_capacity(lengths.len());
     let mut rest = &raw[..];
@@ -189,22 +181,21 @@ fn decode_piece(bytes: &[u8]) -> Result<Piece, PackError> {
     Ok(Piece { bytes: raw, chunks })
 }
 
-/// A version's manifest and index. Nobody has verified them, nor held one against the other.
+/// The manifest and index at the start of a pack. Neither has been verified or compared with the other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The envelope's bytes, for [`manifest::Signed::verify`].
+    /// The encoded envelope, to be passed to [`manifest::SignedManifest::verify`].
     pub manifest: Vec<u8>,
-    /// The index.
     pub index: Index,
 }
 
-/// Messages that a head of so many bytes needs, of which `manifest` are the envelope's.
+/// Returns the number of messages needed for a pack header with the given manifest and index sizes in bytes.
 pub(super) fn heads(manifest: usize, index: usize) -> u32 {
-    // At most HEADS_MAX: both are within their bounds.
+    // At most HEADS_MAX, because both sizes are bounded.
     u32::try_from((8 + manifest + index).div_ceil(PART_BYTES_MAX)).unwrap_or(u32::MAX)
 }
 
-/// Writes a head, in its messages; `places` is how many the whole pack has.
+/// Encodes a pack header as one or more messages. `places` is the message count of the whole pack.
 pub fn encode_head(manifest: &[u8], index: &Index, places: u32) -> Vec<Vec<u8>> {
     let index = index.encode();
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX).to_le_bytes(); // at most HEAD_BYTES_MAX
@@ -213,7 +204,7 @@ pub fn encode_head(manifest: &[u8], index: &Index, places: u32) -> Vec<Vec<u8>> 
     (0..).zip(whole.chunks(PART_BYTES_MAX)).map(part).collect()
 }
 
-/// Puts a head's parts together, in their order. Holds at most [`HEAD_BYTES_MAX`] bytes.
+/// Reassembles a pack header from its parts, in order. Buffers at most [`HEAD_BYTES_MAX`] bytes.
 #[derive(Debug, Default)]
 pub struct HeadReader {
     bytes: Vec<u8>,
@@ -221,29 +212,28 @@ pub struct HeadReader {
 }
 
 impl HeadReader {
-    /// The place that comes next.
     pub fn next(&self) -> u32 {
         self.next
     }
 
-    /// Takes the part of the next place; the head, if it is whole now. After an error nothing more may be taken.
+    /// Adds the next part, and returns the pack header once it is complete. The reader must not be used after an error.
     pub fn push(&mut self, place: u32, part: &[u8]) -> Result<Option<Head>, PackError> {
         if place != self.next {
-            return Err(PackError::Damaged("a part of its head is missing"));
+            return Err(PackError::Damaged("a part of the pack header is missing"));
         }
-        at_most("head's bytes", self.bytes.len() + part.len(), HEAD_BYTES_MAX)?;
+        at_most("bytes in its header", self.bytes.len() + part.len(), HEAD_BYTES_MAX)?;
         if part.is_empty() {
-            return Err(PackError::Damaged("a part of its head is empty"));
+            return Err(PackError::Damaged("a part of the pack header is empty"));
         }
         self.next += 1;
         self.bytes.extend_from_slice(part);
         let Some((length, rest)) = self.bytes.split_first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
-        at_most("head's bytes", length, HEAD_BYTES_MAX - 4)?;
+        at_most("bytes in its header", length, HEAD_BYTES_MAX - 4)?;
         if rest.len() < length {
             return Ok(None);
         }
-        let wrong = PackError::Damaged("its head is longer or shorter than it says");
+        let wrong = PackError::Damaged("the pack header does not have its declared length");
         let Some((manifest, rest)) = rest.split_first_chunk::<4>() else { return Err(wrong) };
         let Some((manifest, index)) = rest.split_at_checked(u32::from_le_bytes(*manifest) as usize) else {
             return Err(wrong);

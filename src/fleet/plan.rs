@@ -1,4 +1,4 @@
-//! Plan of a rollout: its waves, and how many gateways may fail. [pure]
+//! The plan of a rollout: its waves and failure thresholds. [pure]
 
 use serde::{Deserialize, Serialize};
 
@@ -7,61 +7,63 @@ use crate::gates::Gates;
 /// A share of gateways or events, in parts per million.
 pub type Ppm = u32;
 
-/// 100 %.
+/// 100 % in parts per million.
 pub const ALL_PPM: Ppm = 1_000_000;
 
-/// Most waves.
+/// Maximum number of waves in a rollout.
 pub const WAVES_MAX: usize = 16;
 
-/// Longest soak of a wave: 30 days.
+/// Maximum soak time of a wave in milliseconds (30 days).
 pub const SOAK_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
-/// Part of the line.
+/// One stage of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Wave {
-    /// Of all members, those of earlier waves included.
+    /// Cumulative share of the rollout's nodes, including those of earlier waves.
     pub share_ppm: Ppm,
-    /// How long enough nodes must have succeeded before the next wave.
+    /// How long the wave must stay healthy before the next one starts, in milliseconds.
     pub soak_ms: u64,
-    /// Whether an operator must approve before this wave begins.
+    /// Whether an operator must approve this wave before it starts.
     pub approval: bool,
 }
 
-/// What happens past the failure threshold.
+/// The action to take when a rollout exceeds a failure threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
-    /// Every exposed node is put back.
+    /// Revert every node that received the rollout.
     Abort,
-    /// Nothing more is exposed until an operator resumes or aborts.
+    /// Roll out to no further nodes until an operator resumes or aborts.
     Pause,
 }
 
-/// Waves and thresholds.
+/// The waves of a rollout and its thresholds for success and failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// In order; the last one is all.
+    /// The waves in order. The last one must cover all nodes.
     pub waves: Vec<Wave>,
-    /// Most failed nodes.
+    /// Maximum number of failed nodes.
     pub failures_max: u32,
-    /// Most failed nodes as a share of the exposed ones.
+    /// Maximum share of failed nodes among those that received the rollout.
     pub failures_share_max_ppm: Ppm,
-    /// Least succeeded nodes as a share of the exposed ones that are not absent; one at least.
+    /// Minimum share of successful nodes among those that received the rollout and are not absent. At least one must
+    /// succeed.
     pub successes_share_min_ppm: Ppm,
-    /// Past either.
+    /// The action to take when either failure limit is exceeded.
     pub on_failure: OnFailure,
-    /// A wave waits until every exposed node that is not absent has answered, whatever share has succeeded.
+    /// Whether a wave waits for a result from each of its nodes that is not absent, even if enough have succeeded.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wait_for_all: bool,
-    /// What a node's measurements must be for it to have succeeded; of a model that scores alone.
+    /// Limits that a node's measurements must meet to count as a success. Applies only to models that score events.
     #[serde(default, skip_serializing_if = "Gates::is_empty")]
     pub gates: Gates,
 }
 
 impl Default for Plan {
-    /// 1 %, 10 %, 50 %, 100 %, ten minutes each; at most 5 % and 100 nodes may fail, 90 % must succeed.
+    /// Returns waves of 1, 10, 50 and 100 % with a ten-minute soak each. At most 5 % and 100 nodes may fail, and 90 %
+    /// must succeed.
     fn default() -> Self {
         let wave = |share_ppm| Wave { share_ppm, soak_ms: 600_000, approval: false };
         Self {
@@ -76,28 +78,21 @@ impl Default for Plan {
     }
 }
 
-/// Why a plan is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// None, or too many.
-    #[error("a roll-out has 1 to {WAVES_MAX} waves, not {0}")]
+    #[error("a rollout must have 1 to {WAVES_MAX} waves, not {0}")]
     Waves(usize),
-    /// A wave that is not larger than the one before.
     #[error("wave {0} must be larger than the one before it")]
     Order(usize),
-    /// The last wave leaves nodes out.
-    #[error("the last wave must be all nodes (share_ppm = {ALL_PPM})")]
+    #[error("the last wave must cover all nodes (share_ppm = {ALL_PPM})")]
     Last,
-    /// A share above all.
-    #[error("a share is at most {ALL_PPM} ppm, not {0}")]
+    #[error("a share must be at most {ALL_PPM} ppm, not {0}")]
     Share(Ppm),
-    /// Too long.
-    #[error("a wave soaks for at most {SOAK_MS_MAX} ms, not {0}")]
+    #[error("a wave's soak time must be at most {SOAK_MS_MAX} ms, not {0}")]
     Soak(u64),
 }
 
 impl Plan {
-    /// Whether it can be followed.
     pub fn check(&self) -> Result<(), PlanError> {
         if self.waves.is_empty() || self.waves.len() > WAVES_MAX {
             return Err(PlanError::Waves(self.waves.len()));
@@ -122,7 +117,7 @@ impl Plan {
     }
 }
 
-/// `share` of `n`, rounded up.
+/// Returns `share` (in ppm) of `n`, rounded up.
 pub fn share_of(share: Ppm, n: usize) -> usize {
     let whole = u64::try_from(n).unwrap_or(u64::MAX).saturating_mul(share.into());
     usize::try_from(whole.div_ceil(ALL_PPM.into())).unwrap_or(usize::MAX)

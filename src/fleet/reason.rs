@@ -1,34 +1,33 @@
-//! Why a configuration does not run, as gateways report it. [pure]
+//! Reason codes that a gateway reports when it rejects or reverts a configuration. [pure]
 
-/// Why a configuration does not run.
+/// The reason why a gateway rejected or reverted a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Pulsar was not reached in time.
+    /// The gateway could not connect to Pulsar before the trial timed out.
     NotConnected,
-    /// Pulsar was reached, and acknowledged no probe in time.
+    /// The gateway connected to Pulsar, but no probe event was confirmed in time.
     NotAcknowledged,
     /// The health command did not succeed in time.
     Unhealthy,
-    /// It could not be applied.
     NotApplied,
-    /// The process was started too often while it was on trial.
+    /// The process restarted too often during the trial.
     TooManyStarts,
-    /// The file that stored it is damaged or missing.
+    /// The file that stores the configuration is damaged or missing.
     SlotDamaged,
-    /// It could not be stored.
+    /// The configuration could not be written to disk.
     NotStored,
-    /// It is not valid here.
+    /// The configuration is not valid on this gateway.
     Invalid,
-    /// The link was down in too many trials to tell.
+    /// Too many trials were inconclusive because the link was down.
     LinkUnsteady,
-    /// The record of what is committed was damaged or lost.
+    /// The trial record, which names the committed configuration, was damaged or lost.
     RecordDamaged,
-    /// It was committed, and has not reached Pulsar for long.
+    /// The committed configuration has not reached Pulsar for a long time.
     LinkLost,
 }
 
 impl Reason {
-    /// All, in the order of their numbers on disk.
+    /// All reasons, in the order of their numeric codes on disk.
     pub const ALL: [Self; 11] = [
         Self::NotConnected,
         Self::NotAcknowledged,
@@ -43,7 +42,7 @@ impl Reason {
         Self::LinkLost,
     ];
 
-    /// For operators and machines.
+    /// Returns the machine-readable code used in reports.
     pub fn code(self) -> &'static str {
         match self {
             Self::NotConnected => "not-connected",

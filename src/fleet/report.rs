@@ -1,12 +1,12 @@
-//! What a node tells the cloud about itself and its assignments. [pure]
+//! The signed reports that a node sends to the cloud about its state and its assignments. [pure]
 //!
 //! ```text
 //! {"node":"press-7","incarnation":"…","what":{"present":{…}}}                             the report
-//! {"key":"tidegate-pub-ed25519:…","sig":"…"}                                              its proof
+//! {"key":"tidegate-pub-ed25519:…","sig":"…"}                                              its signature
 //! ```
-//! A message is these two lines. The signature is the node's (Ed25519, RFC 8032) over DSSE's pre-authentication encoding of
-//! [`MEDIA_TYPE`] and the first line as it stands: nothing that a node signs can be taken for anything else. Not an envelope
-//! as documents have it: base64 would make each of many reports twice as large.
+//! A message consists of these two lines. The node signs (Ed25519, RFC 8032) the DSSE pre-authentication encoding of
+//! [`MEDIA_TYPE`] and the exact bytes of the first line, so the signature is not valid for any other payload type.
+//! Unlike documents, reports use no DSSE envelope: they are frequent, and base64 would double their size.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,84 +18,81 @@ use super::artefact::model::Name;
 use super::artefact::{Digest, PublicKey, SecretKey};
 use super::number::{Number, is_zero};
 
-/// What a node's signature says that it is under.
+/// The DSSE payload type under which a node signs its reports.
 pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";
 
-/// Largest report: names, a reason, and a few numbers for each lane.
+/// Maximum size of a report in bytes, enough for names, a reason and a few numbers per lane.
 pub const REPORT_BYTES_MAX: usize = 64 * 1024;
 
-/// The reason of a refusal that will be none once the models can be stored: of an assignment at first, and after a while of each of its
-/// models.
+/// Reason code of a temporary rejection that clears once the models can be stored. It is first reported for the
+/// assignment, and after a while for each of its models.
 pub const MODELS_NOT_STORED: &str = "models-not-stored";
 
-/// A report. Fields of later versions are passed over.
+/// A node's report to the cloud. Unknown fields from newer releases are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Who.
+    /// The `node.id` of the sender.
     pub node: String,
-    /// The outbox's life: another one means that the disk was lost or replaced.
+    /// Random ID of the node's outbox. A change means that the disk was lost or replaced.
     pub incarnation: String,
-    /// When, in milliseconds since 1970 on the node's clock; `None` while that cannot be trusted.
+    /// Time of the report in Unix milliseconds, or `None` while the node's clock is not trusted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_ms: Option<u64>,
-    /// Version of the program.
+    /// The tidegate version that the node runs.
     pub software: String,
-    /// `node.groups`.
+    /// The groups listed in the node's `node.groups` setting.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// What is committed.
+    /// The committed configuration.
     pub committed: Running,
-    /// What is on trial.
+    /// The configuration on trial, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Running>,
-    /// The last assignment that was taken, whatever became of it: only newer ones are. `None`: an older version, which does
-    /// not tell.
+    /// The last accepted assignment, whatever its outcome. The node accepts only newer ones. `None` if the node's
+    /// release is too old to report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted: Option<Number>,
-    /// What there is to say.
     pub what: What,
 }
 
-/// A configuration that a node runs.
+/// Identifies a configuration that a node runs, by assignment and document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
-    /// The assignment's epoch.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// The assignment's; 0: none, the local file of the beginning.
+    /// The assignment's counter, or 0 for the initial local configuration.
     pub number: u64,
-    /// The document; `None`: the local file alone.
+    /// Digest of the pushed document, or `None` if only the local configuration applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sha256: Option<Digest>,
 }
 
 impl Running {
-    /// The assignment's place.
     pub fn at(&self) -> Number {
         Number::new(self.epoch, self.number)
     }
 }
 
-/// The second line of a message.
+/// The second line of a report message: the node's public key and signature.
 #[derive(Serialize, Deserialize)]
 struct Proof {
     key: PublicKey,
-    /// Base64.
+    /// The Ed25519 signature in base64.
     sig: String,
 }
 
-/// A message, taken apart; nothing of it is verified.
+/// A received report whose signature has not been checked yet.
 #[derive(Clone, Debug)]
 pub struct Claim<'m> {
-    /// The report's line.
+    /// The first line of the message: the report as JSON.
     pub report: &'m [u8],
-    /// Whose it says that it is.
+    /// The public key that the sender claims to have signed with.
     pub key: PublicKey,
     signature: Vec<u8>,
 }
 
 impl<'m> Claim<'m> {
-    /// Takes a message apart; `None`: it has no proof.
+    /// Splits a message into report and signature. Returns `None` if the signature line is missing or malformed.
     pub fn of(message: &'m [u8]) -> Option<Self> {
         let end = message.iter().position(|byte| *byte == b'\n')?;
         let (report, proof) = (message.get(..end)?, message.get(end + 1..)?);
@@ -103,16 +100,16 @@ impl<'m> Claim<'m> {
         Some(Self { report, key, signature: STANDARD.decode(sig).ok()? })
     }
 
-    /// Whether whoever has the key has signed the report.
+    /// Returns `true` if the signature is valid for the report and the included key.
     pub fn is_proven(&self) -> bool {
         self.key.verifies(&pae(MEDIA_TYPE, self.report), &self.signature)
     }
 }
 
 impl NodeReport {
-    /// The message of it, signed by the node's `key`. Without one nobody counts it.
+    /// Encodes the report as a message signed with `key`. The cloud ignores unsigned reports.
     pub fn message(&self, key: Option<&SecretKey>) -> Vec<u8> {
-        let mut message = serde_json::to_vec(self).unwrap_or_default(); // strings and numbers can be written
+        let mut message = serde_json::to_vec(self).unwrap_or_default(); // cannot fail for strings and numbers
         if let Some(key) = key {
             let sig = STANDARD.encode(key.sign(&pae(MEDIA_TYPE, &message)));
             let proof = serde_json::to_vec(&Proof { key: key.public().clone(), sig }).unwrap_or_default();
@@ -123,202 +120,188 @@ impl NodeReport {
     }
 }
 
-/// What there is to say.
+/// The content of a report, by kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum What {
-    /// It is there. Sent at every connection and now and then.
+    /// A heartbeat, sent on every connect and periodically afterward.
     Present {
-        /// How long the process runs, in seconds.
+        /// Uptime of the process, in seconds.
         uptime_s: u64,
-        /// When the next one can be expected, in seconds.
+        /// Seconds until the next heartbeat is due.
         next_s: u64,
-        /// What waits in each lane.
+        /// The backlog of each lane.
         #[serde(default)]
         lanes: Vec<Lane>,
-        /// Its models, at most [`MODELS_MAX`](super::artefact::model::MODELS_MAX).
+        /// The status of the node's models, at most [`MODELS_MAX`](super::artifact::model::MODELS_MAX) of them.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         models: Vec<ModelPresent>,
     },
-    /// It stops in order.
+    /// The node is shutting down cleanly.
     Leaving,
-    /// An assignment was decided.
+    /// The final outcome of an assignment.
     Decided {
-        /// Grows with every such report of this node: one that is told again has the same.
+        /// Increases with each new report of this kind. A resent report keeps its number.
         seq: u64,
-        /// The assignment's epoch.
         #[serde(default, skip_serializing_if = "is_zero")]
         epoch: u64,
-        /// The assignment's.
         number: u64,
-        /// What became of it.
         outcome: Outcome,
-        /// A code for machines, empty when committed.
+        /// Machine-readable reason code, empty if the assignment was committed.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
-        /// For people.
+        /// Human-readable explanation.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         detail: String,
     },
-    /// Something became of an assigned model. The version before does not know it and passes it over.
+    /// The outcome of an assigned model version. The previous release ignores this kind of report.
     Model {
-        /// Grows with every such report of this node: one that is told again has the same.
+        /// Increases with each new report of this kind. A resent report keeps its number.
         seq: u64,
-        /// The assignment's epoch.
         #[serde(default, skip_serializing_if = "is_zero")]
         epoch: u64,
-        /// The assignment's.
         number: u64,
-        /// The model.
         name: Name,
-        /// Its version.
         version: u64,
-        /// What became of it.
         outcome: ModelOutcome,
-        /// A code for machines, empty unless it was refused or taken back.
+        /// Machine-readable reason code, empty unless the version was rejected or reverted.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
-        /// For people.
+        /// Human-readable explanation.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         detail: String,
     },
-    /// What was lost of acknowledged events since the outbox was made, all of it. The version before does not know it and passes
-    /// it over.
+    /// All losses of acknowledged events since the outbox was created. The previous release ignores this kind of
+    /// report.
     Lost {
-        /// By lane.
         losses: Vec<Lost>,
     },
-    /// Another gateway with the same identity wants to deliver: told with every presence while it is so. The version before does
-    /// not know it and passes it over.
+    /// Another gateway is trying to deliver under the same identity. Sent with every heartbeat while that lasts. The
+    /// previous release ignores this kind of report.
+    #[serde(rename = "twin")]
     Twin,
-    /// What lay in the inbox was no offer: not signed, for another node, older, expired. Nobody can be held to its number.
+    /// The inbox message was rejected, for example as unsigned, meant for another node, outdated or expired. Its
+    /// assignment number cannot be trusted, so none is reported.
     Refused {
-        /// A code for machines.
+        /// Machine-readable reason code.
         reason: String,
-        /// For people.
+        /// Human-readable explanation.
         detail: String,
     },
 }
 
-/// What waits in a lane.
+/// The size of one lane's backlog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lane {
-    /// Its name.
     pub name: String,
-    /// Events.
+    /// Number of events that Pulsar has not confirmed yet.
     pub events: u64,
-    /// Bytes on disk.
+    /// Size of the backlog on disk, in bytes.
     pub bytes: u64,
 }
 
-/// Events that a lane has lost.
+/// A range of a lane in which events were lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lost {
-    /// The lane.
     pub lane: String,
-    /// They lie between this sequence …
+    /// First sequence number of the range.
     pub first: u64,
-    /// … and this one.
+    /// Last sequence number of the range.
     pub last: u64,
-    /// How many they are.
+    /// Number of lost events within the range.
     pub events: u64,
-    /// Why: a code.
+    /// Machine-readable code for the cause of the loss.
     pub reason: String,
-    /// When, in milliseconds since 1970 on the node's clock; of several the last time.
+    /// Time of the most recent loss in the range, in Unix milliseconds on the node's clock.
     pub at_ms: i64,
 }
 
-/// A model on the node.
+/// The versions of one model on a node, and their scoring statistics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelPresent {
-    /// Its name.
     pub name: Name,
-    /// The version that is used.
+    /// The active version, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// The one that a rollback leads to.
+    /// The version that a rollback would activate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<u64>,
-    /// The one that runs beside it.
+    /// The shadow version, which runs alongside the active one without effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shadow: Option<u64>,
-    /// The one that is on its way.
+    /// The version being downloaded, with its progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fetching: Option<Fetching>,
-    /// How those that score events on the gateway do; `None`: none of them does.
+    /// Scoring statistics, or `None` if no version of the model scores events on the gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scores: Option<Scores>,
 }
 
-/// How the versions of a model do. All is counted since they began to score in this process: who finds less than before knows
-/// that it has begun anew.
+/// Scoring statistics of a model's active and shadow versions. Counters start when scoring starts in this process, so a
+/// decrease indicates a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scores {
-    /// The version that is used.
+    /// Statistics of the active version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub active: Option<Run>,
-    /// The one beside it. Its alarms are those that it would have made.
+    /// Statistics of the shadow version. Its alarms are counted but not raised.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shadow: Option<Run>,
-    /// Events that both have scored.
+    /// Number of events scored by both the active and the shadow version.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub compared: u64,
-    /// Of these, above the threshold by one alone.
+    /// Number of compared events for which only one version exceeded the threshold.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub disagreed: u64,
 }
 
-/// How one version does.
+/// Scoring statistics of one model version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// Which.
     pub version: u64,
-    /// Events that it has scored.
     pub scored: u64,
-    /// Events that it failed on, was too slow for, or had no time for.
+    /// Number of events left unscored because of an error, a timeout or overload.
     pub failed: u64,
-    /// Events with a score above the threshold.
+    /// Number of events with a score above the alarm threshold.
     pub alarms: u64,
-    /// For how long events were held for it, all together, in microseconds.
+    /// Total time that events waited for this version's scores, in microseconds.
     pub held_us: u64,
-    /// The longest of these times, in microseconds.
+    /// Longest time that an event waited for its score, in microseconds.
     pub held_us_max: u64,
 }
 
-/// A version on its way.
+/// Download progress of a model version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fetching {
-    /// Which.
     pub version: u64,
-    /// Bytes of the model that are here.
+    /// Bytes of the model that are already on disk.
     pub bytes: u64,
-    /// Bytes of the model; 0: not known yet.
+    /// Total size of the model in bytes, or 0 if not known yet.
     pub of_bytes: u64,
 }
 
-/// What became of an assigned model.
+/// The result of assigning a model version to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ModelOutcome {
-    /// It is here, whole and proven.
+    /// The version is fully downloaded and verified.
     Fetched,
-    /// It is used, and healthy.
+    /// The version is active and healthy.
     Active,
-    /// It runs beside the one that is used.
+    /// The version runs as a shadow alongside the active one.
     Shadowing,
-    /// No version of it is used any more, as assigned.
+    /// The model was turned off, as the assignment requested.
     Off,
-    /// It was used, and the one before is used again.
+    /// The version was activated, then rolled back to the previous one.
     Reverted,
-    /// It is not used.
+    /// The version was rejected and is not in use.
     Refused,
 }
 
 impl ModelOutcome {
-    /// All of them.
     pub const ALL: [Self; 6] = [Self::Fetched, Self::Active, Self::Shadowing, Self::Off, Self::Reverted, Self::Refused];
 
-    /// As it is written.
+    /// Returns the outcome's serialized name.
     pub fn text(self) -> &'static str {
         match self {
             Self::Fetched => "fetched",
@@ -331,24 +314,24 @@ impl ModelOutcome {
     }
 }
 
-/// What became of an assignment: `trial::Outcome` as it is told.
+/// The result of an assignment as reported to the cloud. Mirrors `trial::Outcome`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
-    /// It proved itself and stays.
+    /// The configuration passed its trial and stays in effect.
     Committed,
-    /// It was tried and taken back.
+    /// The configuration failed its trial and was rolled back.
     Reverted,
-    /// It was not tried.
+    /// The configuration was rejected without a trial.
     Refused,
-    /// A newer one came before it was decided.
+    /// A newer assignment arrived before the trial finished.
     Superseded,
-    /// What was committed cannot be had; the local file runs.
+    /// The committed configuration is unavailable, so the node runs its local configuration.
     Fallback,
 }
 
 impl Outcome {
-    /// As it is written.
+    /// Returns the outcome's serialized name.
     pub fn text(self) -> &'static str {
         match self {
             Self::Committed => "committed",
@@ -412,13 +395,13 @@ mod tests {
         assert!(
             Claim::of(&report.message(None)).is_none() && Claim::of(b"").is_none() && Claim::of(b"{}\n{}").is_none()
         );
-        // Any byte of what is said.
+        // Changing any byte of the report invalidates the proof.
         for i in 0..claim.report.len() {
             let mut forged = message.clone();
             forged[i] ^= 1;
             assert!(Claim::of(&forged).is_none_or(|claim| !claim.is_proven()), "byte {i}");
         }
-        // What was signed for another purpose.
+        // A signature made for another payload type is rejected.
         let sig = STANDARD.encode(key.sign(&pae("application/vnd.tidegate.command.v1+json", claim.report)));
         let proof = serde_json::to_vec(&Proof { key: key.public().clone(), sig }).unwrap();
         assert!(!Claim::of(&[claim.report, b"\n", &proof].concat()).unwrap().is_proven());
@@ -475,7 +458,7 @@ mod tests {
             let report = of(what);
             assert_eq!(serde_json::from_str::<NodeReport>(&serde_json::to_string(&report).unwrap()).unwrap(), report);
         }
-        // What the cloud before does with a kind of report that it does not know: it is no report to it.
+        // An older cloud rejects a report of an unknown kind.
         assert!(serde_json::from_str::<What>(r#"{"later":{"seq":1}}"#).is_err());
     }
 }

@@ -1,21 +1,21 @@
-//! The limits of the broker, as `edge.toml` sets them. [pure]
+//! Derives the broker's limits from `edge.toml`. [pure]
 
 use crate::broker::{Limits, Share};
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{CONNECTION_BYTES, SESSION_BYTES};
 
-/// How many subscriptions of one identity a message may match for each connection that the identity may have. A client needs one to ten.
+/// Number of an identity's subscriptions that one message may match, per allowed connection. A typical client needs one
+/// to ten.
 const MATCHES_PER_CONNECTION: usize = 100;
 
-/// The same for an identity with few connections. Many machines may share a credential, few of them connected at a time, and a message
-/// reaches so many queues soon enough.
+/// Lower bound of the match limit. Many machines may share one credential with only a few connected at a time, and
+/// delivering to this many queues is still fast.
 const MATCHES_MIN: usize = 1600;
 
-/// Most bytes that may wait in all sessions, whatever is configured. A message in many queues is in memory once and counts in each, so
-/// that the sum can be more than there are addresses: where these have 32 bits, one message more must not make it overflow.
+/// Hard cap on the bytes queued in all sessions. A message is stored once but counted in every queue, so the total can
+/// exceed the address space. The cap prevents overflow on 32-bit targets.
 const TOTAL_BYTES_MAX: u64 = (usize::MAX / 2) as u64;
 
-/// Returns the limits that `config` sets.
 pub fn limits(config: &EdgeConfig) -> Limits {
     let mqtt = &config.mqtt;
     fn clamp<T: TryFrom<u64>>(n: u64, most: T) -> T {

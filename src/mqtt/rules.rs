@@ -1,18 +1,18 @@
-//! What a device may publish to, subscribe to and speak for: patterns with `{device}` in them. [pure]
+//! Decides which topics a device may publish and subscribe to, and for which subjects it may send events. [pure]
 //!
-//! A topic pattern is a topic filter (MQTT 5.0 §4.7, 3.1.1 §4.7) whose levels may hold `{device}`, the name of the one
-//! who asks. The name is compared as text and never as a wildcard.
+//! A topic pattern is a topic filter (MQTT 5.0 §4.7, 3.1.1 §4.7) whose levels may contain `{device}`, a placeholder for
+//! the client's name. The name is compared literally and never acts as a wildcard.
 
 use std::sync::Arc;
 
-/// What stands for the device's name in a pattern.
+/// The placeholder for the device name in a pattern.
 const DEVICE: &str = "{device}";
 
-/// Longest name of a device, in bytes: it is in topics, log lines and events.
+/// Maximum length of a device name in bytes. The name appears in topics, log lines and events.
 pub const NAME_BYTES_MAX: usize = 256;
 
-/// Whether `name` can be a device's. No wildcard of topics, nothing that breaks a log line, and no `$` in front:
-/// `{device}/#` must never come to mean `$SYS/#`.
+/// Returns `true` if `name` is a valid device name. Wildcards and control characters are forbidden, and so is a leading
+/// `$`, so that `{device}/#` can never expand to `$SYS/#`.
 pub fn is_name(name: &str) -> bool {
     !name.is_empty()
         && name.len() <= NAME_BYTES_MAX
@@ -20,53 +20,53 @@ pub fn is_name(name: &str) -> bool {
         && !name.contains(|c: char| matches!(c, '+' | '#') || c.is_control())
 }
 
-/// A list of patterns, shared by all devices that have the same.
+/// A list of patterns, shared between devices with identical permissions.
 pub type Patterns = Arc<[String]>;
 
-/// What one identity may do.
+/// The topics and event subjects that one identity may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rights {
-    /// Topics it may publish to.
     pub publish: Patterns,
-    /// Topics it may subscribe to.
     pub subscribe: Patterns,
-    /// Topics that nobody may subscribe to, nor get through a wider filter: [`is_denied`].
+    /// Topics that are never delivered, even through a wider filter. See [`is_denied`].
     pub deny_subscribe: Patterns,
-    /// Subjects of events.
     pub subjects: Subjects,
 }
 
-/// Whose events may be sent.
+/// The subjects for which an identity may send events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subjects {
-    /// Everybody's.
     All,
-    /// Its own, and those that match a pattern: `*` is any run of characters.
+    /// The identity's own name, plus subjects that match one of the patterns. `*` matches any run of characters.
     Own(Patterns),
 }
 
 impl Rights {
-    /// Open mode: everything, but for the broker's own topics and what is denied to all.
+    /// Returns the permissions of open mode: everything except publishing to `$` topics and receiving `deny_subscribe`
+    /// topics.
     pub fn open(deny_subscribe: Patterns) -> Self {
         let all = |filters: &[&str]| filters.iter().map(|&f| f.to_owned()).collect();
-        // Reading the broker's figures does no harm; publishing to $… is refused by `may_publish` in any case.
+        // Reading the broker's statistics is harmless, and `may_publish` always denies `$` topics.
         Self { publish: all(&["#"]), subscribe: all(&["#", "$SYS/#"]), deny_subscribe, subjects: Subjects::All }
     }
 
-    /// Whether `name` may publish to `topic`. Topics that begin with `$` are the broker's own (MQTT 5.0 §4.7.2).
+    /// Returns `true` if device `name` may publish to `topic`. Topics that start with `$` are reserved for the broker
+    /// (MQTT 5.0 §4.7.2).
     pub fn may_publish(&self, name: &str, topic: &str) -> bool {
         !topic.starts_with('$') && self.publish.iter().any(|pattern| matches(pattern, name, topic))
     }
 
-    /// Whether `name` may subscribe to `filter` (without `$share/group/`): one pattern covers all that it matches, and
-    /// that is not denied altogether. A wider filter, such as `#`, is taken, and the broker leaves out what is denied:
-    /// one secret topic must not cost everybody the wildcards.
+    /// Returns `true` if device `name` may subscribe to `filter`, given without its `$share/group/` prefix.
+    ///
+    /// One pattern must cover the whole filter, and the filter must not be denied entirely. A wider filter such as `#`
+    /// is accepted and the broker omits the denied topics, so that one secret topic does not rule out wildcards for
+    /// everyone.
     pub fn may_subscribe(&self, name: &str, filter: &str) -> bool {
         self.subscribe.iter().any(|pattern| covers(pattern, name, filter))
             && !is_hidden(&self.deny_subscribe, name, filter)
     }
 
-    /// Whether `name` may send events of `subject`.
+    /// Returns `true` if device `name` may send events with this `subject`.
     pub fn may_speak_for(&self, name: &str, subject: &str) -> bool {
         match &self.subjects {
             Subjects::All => true,
@@ -75,7 +75,7 @@ impl Rights {
     }
 }
 
-/// Whether the text of a pattern's level is `text`.
+/// Returns `true` if a pattern level equals `text` after substituting the device name.
 fn is_text(level: &str, name: &str, text: &str) -> bool {
     match level {
         DEVICE => text == name,
@@ -84,18 +84,19 @@ fn is_text(level: &str, name: &str, text: &str) -> bool {
     }
 }
 
-/// A wildcard in front does not stand for `$…` (MQTT 5.0 §4.7.2, MQTT-4.7.2-1).
+/// Returns `true` if the pattern starts with a wildcard and the topic with `$`, which never match (MQTT 5.0 §4.7.2,
+/// MQTT-4.7.2-1).
 fn hides_dollar(pattern: &str, topic: &str) -> bool {
     topic.starts_with('$') && pattern.starts_with(['#', '+'])
 }
 
-/// Whether `pattern` matches the topic name `topic`.
+/// Returns `true` if `pattern`, with `{device}` replaced by `name`, matches the topic name `topic`.
 pub fn matches(pattern: &str, name: &str, topic: &str) -> bool {
     !hides_dollar(pattern, topic) && {
         let mut levels = topic.split('/');
         for wanted in pattern.split('/') {
             match (wanted, levels.next()) {
-                // Also the parent level itself (MQTT 5.0 §4.7.1.2).
+                // `#` also matches the parent level (MQTT 5.0 §4.7.1.2).
                 ("#", _) => return true,
                 ("+", Some(_)) => {}
                 (text, Some(level)) if is_text(text, name, level) => {}
@@ -106,14 +107,14 @@ pub fn matches(pattern: &str, name: &str, topic: &str) -> bool {
     }
 }
 
-/// Whether `pattern` matches every topic that `filter` matches.
+/// Returns `true` if `pattern` matches every topic that `filter` matches.
 pub fn covers(pattern: &str, name: &str, filter: &str) -> bool {
     !hides_dollar(pattern, filter) && {
         let mut levels = filter.split('/');
         for wanted in pattern.split('/') {
             match (wanted, levels.next()) {
                 ("#", _) => return true,
-                // What # or + stands for is not one text.
+                // A literal level cannot cover a wildcard, and `+` cannot cover `#`.
                 (_, None | Some("#")) => return false,
                 ("+", Some(_)) => {}
                 (_, Some("+")) => return false,
@@ -125,27 +126,26 @@ pub fn covers(pattern: &str, name: &str, filter: &str) -> bool {
     }
 }
 
-/// Whether all that `filter` matches is kept from `name`.
+/// Returns `true` if every topic that `filter` matches is denied to device `name`.
 pub fn is_hidden(deny_subscribe: &[String], name: &str, filter: &str) -> bool {
     deny_subscribe.iter().any(|pattern| covers(pattern, name, filter))
 }
 
-/// Whether messages on `topic` are kept from `name`, whatever it subscribes to.
+/// Returns `true` if messages on `topic` must not be delivered to device `name`, regardless of its subscriptions.
 pub fn is_denied(deny_subscribe: &[String], name: &str, topic: &str) -> bool {
     deny_subscribe.iter().any(|pattern| matches(pattern, name, topic))
 }
 
-/// Whether the subject pattern matches.
 fn speaks(pattern: &str, name: &str, subject: &str) -> bool {
     if pattern.contains(DEVICE) {
-        // The name's own stars are no wildcards: each part between the names is matched as it stands.
+        // A `*` in the device name is not a wildcard, so the name is inserted as literal text.
         let literal: Vec<Piece> = pieces(pattern, name);
         return glob(&literal, subject);
     }
     glob(&pieces(pattern, ""), subject)
 }
 
-/// One part of a subject pattern.
+/// A token of a subject pattern: a wildcard or literal text.
 #[derive(Clone, Copy)]
 enum Piece<'a> {
     Star,
@@ -168,8 +168,8 @@ fn pieces<'a>(pattern: &'a str, name: &'a str) -> Vec<Piece<'a>> {
     out
 }
 
-/// Matches greedily from the left: after a star, the first place where the texts up to the next star fit is as good as
-/// any later one.
+/// Matches `subject` against a glob from left to right. No backtracking is needed, because the first occurrence of each
+/// literal run is as good as any later one.
 fn glob(pieces: &[Piece<'_>], subject: &str) -> bool {
     let runs: Vec<String> = pieces
         .split(|piece| matches!(piece, Piece::Star))
@@ -239,7 +239,7 @@ mod tests {
         for filter in ["secret", "secret/x", "secret/+", "secret/+/#", "secret/#", "$other/#"] {
             assert!(!r.may_subscribe("", filter), "{filter}");
         }
-        // These reach further; what is denied is left out when messages are handed out.
+        // These filters also match allowed topics. Denied topics are filtered out at delivery.
         for filter in ["#", "+/#", "+/x"] {
             assert!(r.may_subscribe("", filter), "{filter}");
         }
@@ -260,7 +260,7 @@ mod tests {
         assert!(!starred.may_speak_for("x*", "xy-a") && starred.may_speak_for("x*", "x*-a"), "a name is no pattern");
     }
 
-    /// The simplest matcher there is, for one string with stars.
+    /// Naive reference matcher for a pattern with `*` wildcards.
     fn glob_reference(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern.first(), text.first()) {
             (None, None) => true,
@@ -272,7 +272,7 @@ mod tests {
         }
     }
 
-    /// The standard's words, level by level, without a name.
+    /// Reference matcher that follows the MQTT specification level by level, without `{device}` substitution.
     fn reference(filter: &[&str], topic: &[&str]) -> bool {
         match (filter.first(), topic.first()) {
             (Some(&"#"), _) => true,
@@ -321,7 +321,7 @@ mod tests {
             }
         }
 
-        /// What is refused for what is denied would never have got a message.
+        /// A filter rejected by a deny rule could never have received a message.
         #[test]
         fn only_a_filter_that_is_denied_altogether_is_refused(
             given in filter(), denied in filter(), asked in filter(), topic in topic(),
@@ -336,7 +336,7 @@ mod tests {
             }
         }
 
-        /// A topic's name is a filter too.
+        /// A topic name is also a valid filter.
         #[test]
         fn a_denied_topic_itself_is_always_refused(denied in filter(), topic in topic()) {
             let r = rights(&[], &["#", "$s/#"], &[&denied], &[]);

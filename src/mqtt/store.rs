@@ -1,8 +1,11 @@
-//! The broker's records as bytes. [pure]
+//! The binary format of the broker's journal records. [pure]
 //!
-//! `version | kind | fields`, one byte each for the first two. Numbers are LEB128 of at most ten bytes, session ids eight bytes little-endian (they are
-//! random), texts and byte strings have their length in front, lists their count, optional fields a bit in a byte of flags.
-//! A kind's fields never change within a version: whoever adds one writes a new version and keeps reading this one.
+//! A record is `version | kind | fields`, with one byte each for version and kind. Numbers are LEB128 of at most ten
+//! bytes. Session IDs are random, so they use eight little-endian bytes. Strings and byte strings are prefixed with
+//! their length, and lists with their count. Optional fields have a bit in a flags byte.
+//!
+//! The fields of a kind never change within a version. To add a field, write a new version and keep reading the old
+//! ones.
 
 mod read;
 #[cfg(test)]
@@ -14,21 +17,24 @@ use tidegate_storage::journal::time_line::Reading;
 pub use read::decode;
 pub use write::encode;
 
-/// The newest version. Of those before it: 1 has no digests in intents and sessions, and does not know what is stored;
-/// 2 does not know which outgoing messages were sent, nor what is shared; 3 does not know that a session can get a message twice;
-/// 4 does not know who published a message.
+/// The newest record format version.
+///
+/// Version 2 added digests to intents and sessions, and the stored flag. Version 3 added the sent flag of outgoing
+/// messages, and shared subscriptions. Version 4 lets a session receive a message twice. Version 5 added a message's
+/// publisher.
 const VERSION: u8 = 5;
 
-/// The oldest that knows of messages that a session gets twice.
+/// The first format version in which a session can receive the same message twice.
 const VERSION_TWICE: u8 = 4;
 
-/// What is written where a record needs nothing newer: so an earlier program that is put back can read nearly all.
+/// The version written for records that need nothing newer, so that an older release can read nearly all records after
+/// a downgrade.
 const VERSION_USUAL: u8 = 3;
 
-/// Of a reading of the clocks, which has not changed since.
+/// Format version of clock sample records, which have never changed.
 const CLOCK_VERSION: u8 = 1;
 
-/// What the second byte says.
+/// Values of a record's second byte, which identifies its kind.
 mod kind {
     pub const SESSION: u8 = 1;
     pub const SESSION_ENDED: u8 = 2;
@@ -44,40 +50,36 @@ mod kind {
     pub const RETAINED: u8 = 12;
     pub const WILL: u8 = 13;
     pub const TIME: u8 = 14;
-    /// Not the broker's: the shelf's own, see there.
+    /// A clock sample, written by the session store rather than by the broker.
     pub const CLOCK: u8 = 15;
-    /// Since version 2.
+    /// Added in format version 2.
     pub const STORED: u8 = 16;
-    /// Since version 3.
+    /// Added in format version 3.
     pub const OUTGOING_SENT: u8 = 17;
 }
 
-/// The bytes of a reading of the shelf's clocks.
+/// Encodes a sample of the session store's clocks as a record.
 pub fn encode_clock(reading: &Reading) -> Vec<u8> {
     [&[CLOCK_VERSION, kind::CLOCK], &reading.encode()[..]].concat()
 }
 
-/// The reading, if these bytes are one.
+/// Decodes a clock sample, or returns `None` if `bytes` is not such a record.
 pub fn decode_clock(bytes: &[u8]) -> Option<Reading> {
     Reading::decode(bytes.strip_prefix(&[CLOCK_VERSION, kind::CLOCK])?)
 }
 
-/// Why bytes are not a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Written by a newer Tidegate, or not by one.
-    #[error("record of version {0}: this Tidegate reads versions up to {VERSION}; start the one that wrote it")]
+    /// The record was written by a newer release, or is not a Tidegate record.
+    #[error("the MQTT session record has version {0}, but this Tidegate reads versions up to {VERSION}; run the release \
+         that wrote it")]
     Version(u8),
-    /// Not a kind of this version.
-    #[error("record of unknown kind {0}")]
+    #[error("MQTT session record of unknown kind {0}")]
     Kind(u8),
-    /// The bytes end within a field.
-    #[error("record ends within its {0}")]
+    #[error("the MQTT session record is truncated in its {0}")]
     Short(&'static str),
-    /// A field has a value that it cannot have.
-    #[error("record with an impossible {0}")]
+    #[error("the MQTT session record has an invalid {0}")]
     Value(&'static str),
-    /// More bytes than the fields take.
-    #[error("record with {0} bytes too many")]
+    #[error("the MQTT session record has {0} trailing bytes")]
     Long(usize),
 }

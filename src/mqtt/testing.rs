@@ -1,4 +1,4 @@
-//! Clients for tests.
+//! Client identities and CONNECT packets for tests.
 
 use std::collections::HashSet;
 use std::num::NonZeroU16;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::broker::{Rules, Who};
 use crate::packet::{Connect, Version};
 
-/// A client may do everything but what concerns these topics and filters.
+/// Permissions that allow everything except the listed topics and filters.
 #[derive(Debug, Default)]
 struct Except(HashSet<&'static str>);
 
@@ -20,17 +20,17 @@ impl Rules for Except {
     }
 }
 
-/// A client that may do everything.
+/// Returns an anonymous identity without restrictions.
 pub fn anybody() -> Who {
     who("", &[])
 }
 
-/// A client of `owner` that may do everything but `denied`.
+/// Returns the identity `owner`, which may use all topics and filters except `denied`.
 pub fn who(owner: &str, denied: &[&'static str]) -> Who {
     Who { owner: owner.into(), rules: Arc::new(Except(denied.iter().copied().collect())) }
 }
 
-/// A 5.0 CONNECT with a clean start and no session expiry.
+/// Returns an MQTT 5.0 CONNECT with a clean start and no session expiry.
 pub fn connect(client_id: &str) -> Connect {
     Connect {
         version: Version::V5,

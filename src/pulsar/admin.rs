@@ -1,5 +1,7 @@
-//! Pulsar's admin REST interface: one cluster, one request at a time, and errors that name the way out.
-//! Blocking: provisioning and the command line use it, and on an event's path only `cloud::gap`, for what a broker cannot say.
+//! A blocking client for the admin REST API of one Pulsar cluster.
+//!
+//! Provisioning and the command line use it. On the event path, only `cloud::gap_reader` does, for information that the
+//! binary protocol does not provide.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,47 +17,46 @@ use super::admin_error::{AdminError, refused, transport};
 use super::credentials::{Credentials, CredentialsError};
 use tidegate_common::security::tls::{self, TlsError};
 
-/// Time to connect, TLS included: a broker across the world answers in one second.
+/// Timeout for connecting, including TLS. Even a broker on another continent responds within a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a whole request. Creating 100 partitions takes seconds on a slow cluster; the Java client waits five minutes.
+/// Timeout for a whole request. Creating 100 partitions takes seconds on a slow cluster. The Java client waits five
+/// minutes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Largest answer read. The longest we ask for are a topic's internal statistics, some 100 bytes for each ledger: of thousands with a long retention.
+/// Maximum size of a response body. The largest responses are a topic's internal statistics, with about 100 bytes for
+/// each of possibly thousands of ledgers.
 const ANSWER_BYTES_MAX: u64 = 4 << 20;
-/// Brokers of a cluster send a request on to the one that owns the namespace; two hops are usual.
+/// Maximum number of redirects to follow. Brokers redirect to the owner of a namespace, which usually takes two hops.
 const REDIRECTS_MAX: usize = 5;
-/// Longest token taken; headers of 8 KiB are what Pulsar's web server accepts.
+/// Maximum token length in bytes. Pulsar's web server accepts headers of up to 8 KiB.
 const TOKEN_BYTES_MAX: usize = 7 << 10;
 
-/// A request that changes something, as data: the plan makes them, [`Admin::change`] sends them.
+/// A modifying admin request as plain data. The planner creates these, and [`Admin::change`] sends them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
-    /// How.
     pub verb: Verb,
-    /// Where, below `/admin/v2`, already percent-encoded.
+    /// The percent-encoded path, relative to `/admin/v2`.
     pub path: String,
-    /// JSON body.
     pub body: Option<Value>,
 }
 
-/// HTTP method of a [`Change`].
+/// The HTTP method of a [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// Creates; 409 if it is there.
+    /// Creates a resource, or fails with 409 if it exists.
     Put,
-    /// Sets.
+    /// Updates a resource or setting.
     Post,
 }
 
-/// What became of a [`Change`].
+/// The result of a successful [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Changed {
-    /// Done.
     Done,
-    /// Another one created it in the meantime (409): whether it is as wished is for the next look to say.
+    /// The resource already exists (HTTP 409). The next check finds out whether it has the desired settings.
     WasThere,
 }
 
-/// The admin interface of one cluster.
+/// A client for the admin API of one Pulsar cluster.
 #[derive(Debug)]
 pub struct Admin {
     base: String,
@@ -64,15 +65,15 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Prepares requests to `url` (`http://` or `https://`); connects to nothing yet. Trusts the authorities in
-    /// `ca_file` and nobody else; without a file, the public ones.
+    /// Creates a client for an `http://` or `https://` URL without connecting. Trusts only the CA certificates in
+    /// `ca_file`, or the public CAs if there is no file.
     pub fn new(url: &str, credentials: &Credentials, ca_file: Option<&Path>) -> Result<Self, AdminError> {
         let base = base(url)?;
         let roots = match ca_file {
             Some(file) if base.starts_with("https:") => roots(file)?,
             _ => RootCerts::WebPki,
         };
-        // The provider is named here because ureq without one panics at the first https request.
+        // Set the crypto provider explicitly: without one, ureq panics on the first HTTPS request.
         let tls = TlsConfig::builder()
             .root_certs(roots)
             .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -80,9 +81,10 @@ impl Admin {
         let agent = Agent::config_builder()
             .tls_config(tls)
             .http_status_as_error(false)
-            // Pulsar redirects PUT and POST with their bodies and wants the token again; ureq refuses both.
+            // Follow redirects manually: Pulsar redirects PUT and POST and needs body and token again, and ureq resends
+            // neither.
             .max_redirects(0)
-            // Admin interfaces are on the inside: a proxy of the environment must not see tokens.
+            // Admin APIs are internal, and a proxy set in the environment must not see the token.
             .proxy(None)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_global(Some(REQUEST_TIMEOUT))
@@ -92,12 +94,12 @@ impl Admin {
         Ok(Self { base, agent, authorization: authorization(credentials)? })
     }
 
-    /// The URL this was made with, without a slash at its end.
+    /// Returns the base URL without a trailing slash.
     pub fn url(&self) -> &str {
         &self.base
     }
 
-    /// Reads `path` below `/admin/v2`. `None`: Pulsar says that it does not exist.
+    /// Fetches `path`, relative to `/admin/v2`. Returns `None` if Pulsar reports that it does not exist.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, AdminError> {
         let answer = self.send(&Method::GET, path, None)?;
         if answer.status == StatusCode::NOT_FOUND && answer.reason().is_some() {
@@ -106,14 +108,13 @@ impl Admin {
         if !answer.status.is_success() {
             return Err(self.refusal(answer));
         }
-        // A setting that was never made is an empty answer.
+        // Pulsar returns an empty body for a setting that was never set.
         let text: &[u8] = if answer.body.is_empty() { b"null" } else { &answer.body };
         serde_json::from_slice(text)
             .map(Some)
             .map_err(|e| AdminError::Answer { url: answer.url.clone(), reason: e.to_string() })
     }
 
-    /// Sends `change`.
     pub fn change(&self, change: &Change) -> Result<Changed, AdminError> {
         let method = match change.verb {
             Verb::Put => Method::PUT,
@@ -127,13 +128,15 @@ impl Admin {
         }
     }
 
-    /// Removes what is at `path` below `/admin/v2`. Provisioning never does: this is for what a bench has made.
+    /// Deletes the resource at `path`, relative to `/admin/v2`. Used to clean up after a benchmark and to revoke
+    /// permissions, never for provisioning.
     pub fn delete(&self, path: &str) -> Result<(), AdminError> {
         let answer = self.send(&Method::DELETE, path, None)?;
         if answer.status.is_success() { Ok(()) } else { Err(self.refusal(answer)) }
     }
 
-    /// Whether the namespace itself has deduplication on. `None`: no such namespace, or left to the broker's default.
+    /// Returns the namespace's own deduplication setting, or `None` if the namespace does not exist or uses the broker
+    /// default.
     pub fn namespace_deduplication(&self, tenant: &str, namespace: &str) -> Result<Option<bool>, AdminError> {
         self.get::<Option<bool>>(&format!("namespaces/{}/{}/deduplication", encode(tenant), encode(namespace)))
             .map(Option::flatten)
@@ -171,7 +174,7 @@ impl Admin {
     }
 }
 
-/// An answer, read to its end.
+/// An HTTP response with its complete body.
 struct Answer {
     url: String,
     status: StatusCode,
@@ -187,15 +190,15 @@ impl Answer {
         Ok(Self { url: url.to_owned(), status, location: location.filter(|_| status.is_redirection()), body })
     }
 
-    /// Pulsar's own reason: every refusal of its REST layer is `{"reason": …}`; a 404 without it comes from
-    /// something that is not Pulsar's admin interface (seen with 4.0.7: an HTML page for a path it does not have).
+    /// Returns the `reason` field, which every error of Pulsar's REST layer has. A 404 without it is not from the admin
+    /// API (4.0.7 serves an HTML page for unknown paths).
     fn reason(&self) -> Option<String> {
         let value: Value = serde_json::from_slice(&self.body).ok()?;
         Some(value.get("reason")?.as_str()?.to_owned())
     }
 }
 
-/// Percent-encodes one segment of a path.
+/// Percent-encodes one path segment.
 pub fn encode(segment: &str) -> String {
     const KEEP: &percent_encoding::AsciiSet =
         &percent_encoding::NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -213,7 +216,7 @@ fn base(url: &str) -> Result<String, AdminError> {
         _ => return Err(bad("it must begin with http:// or https://")),
     }
     if uri.authority().is_some_and(|a| a.as_str().contains('@')) {
-        return Err(bad("it carries a user name; use token_file instead"));
+        return Err(bad("it contains a user name; use token_file instead"));
     }
     if uri.query().is_some() {
         return Err(bad("it must end with the port or a path, without ?…"));
@@ -228,12 +231,13 @@ fn follow(from: &str, to: &str) -> Result<String, AdminError> {
     match uri.scheme_str() {
         Some("https") => Ok(to.to_owned()),
         Some("http") if from.starts_with("http:") => Ok(to.to_owned()),
-        Some("http") => Err(bad(format!("from https to {to}, which would show the token to everybody on the way"))),
-        _ => Err(bad(format!("to {to:?}, which is not a whole http or https URL"))),
+        Some("http") => Err(bad(format!("from https to {to}, which would send the token unencrypted"))),
+        _ => Err(bad(format!("to {to:?}, which is not an absolute http or https URL"))),
     }
 }
 
-/// ureq makes its own TLS client from certificates and leaves out those it cannot read; [`tls::authorities`] refuses them.
+/// Loads CA certificates for ureq. ureq would silently skip unreadable ones, so [`tls::authorities`] rejects them
+/// first.
 fn roots(ca_file: &Path) -> Result<RootCerts, TlsError> {
     let certificates = tls::authorities(ca_file)?;
     Ok(RootCerts::from(certificates.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>()))
@@ -242,10 +246,10 @@ fn roots(ca_file: &Path) -> Result<RootCerts, TlsError> {
 fn authorization(credentials: &Credentials) -> Result<Option<HeaderValue>, CredentialsError> {
     let Some(token) = credentials.token_blocking()? else { return Ok(None) };
     if token.reveal().len() > TOKEN_BYTES_MAX {
-        return Err(credentials.unfit("it has more than 7 KiB, which Pulsar's web server does not take"));
+        return Err(credentials.unfit("it exceeds 7 KiB, the limit of Pulsar's web server"));
     }
     let mut value = HeaderValue::from_str(&format!("Bearer {}", token.reveal()))
-        .map_err(|_| credentials.unfit("it holds characters that no token has"))?;
+        .map_err(|_| credentials.unfit("it contains invalid characters"))?;
     value.set_sensitive(true);
     Ok(Some(value))
 }

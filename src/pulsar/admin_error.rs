@@ -1,102 +1,86 @@
-//! Why the admin interface could not do what was asked, in the operator's words: what, why, and the way out. [pure]
+//! Errors of the Pulsar admin API, each with its cause and a remedy for the operator. [pure]
 
 use std::io;
 
 use super::credentials::CredentialsError;
 use tidegate_common::security::tls::TlsError;
 
-/// Longest reason of a server that is repeated in ours.
+/// Maximum number of characters of a server's error text quoted in an error message.
 const REASON_CHARS_MAX: usize = 400;
 
 const UNKNOWN_HOST: &str = "the host name is not known";
 const UNKNOWN_HOST_WAY_OUT: &str = "check `admin`, and DNS";
 
-/// What to do about an error; the only input to that decision.
+/// The class of an error, which alone determines how the caller reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// The same request can succeed later.
+    /// The same request may succeed later.
     Retry,
-    /// Somebody has to change a setting first.
+    /// The request fails until the operator changes a setting.
     Refuse,
-    /// Neither: one of both programs is wrong.
+    /// An unexpected response, which indicates a bug in Tidegate or in the server.
     Fatal,
 }
 
-/// Why a request to the admin interface failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    /// The admin URL cannot be one.
-    #[error("admin URL {url:?}: {reason}")]
+    #[error("invalid Pulsar admin URL {url:?}: {reason}")]
     Url {
-        /// As configured.
         url: String,
-        /// What is wrong with it.
         reason: String,
     },
-    /// The authorities to trust cannot be read.
-    #[error("{0}; check pulsar.ca_file")]
+    /// The CA certificates could not be loaded.
+    #[error("cannot load the CA certificates: {0}; check pulsar.ca_file")]
     Trust(#[from] TlsError),
-    /// No token to show.
+    /// The token could not be loaded or is malformed.
     #[error("{0}; check pulsar.{key}", key = .0.key())]
     Credentials(#[from] CredentialsError),
-    /// No connection, or it broke.
-    #[error("{url}: {reason}; {way_out}")]
+    /// The connection could not be established, or broke during the request.
+    #[error("cannot reach the Pulsar admin API at {url}: {reason}; {way_out}")]
     Unreachable {
-        /// The request's URL.
         url: String,
-        /// What happened.
         reason: String,
-        /// What to try.
         way_out: &'static str,
     },
-    /// TLS did not come about.
-    #[error("{url}: {reason}; {way_out}")]
+    #[error("TLS handshake with {url} failed: {reason}; {way_out}")]
     Tls {
-        /// The request's URL.
         url: String,
-        /// What happened.
         reason: String,
-        /// What to try.
         way_out: &'static str,
     },
-    /// Pulsar said no.
-    #[error("{url}: HTTP {status}: {reason}; {way_out}")]
+    /// The server responded with an HTTP error status.
+    #[error("the admin request to {url} failed with HTTP {status}: {reason}; {way_out}")]
     Refused {
-        /// The request's URL.
         url: String,
-        /// HTTP status.
         status: u16,
-        /// Pulsar's own reason.
+        /// The error text from Pulsar's response.
         reason: String,
-        /// What to try.
         way_out: &'static str,
     },
-    /// A redirect that is not followed.
-    #[error("{url}: redirected {reason}; check the broker's advertised web addresses")]
+    /// A redirect was unsafe, invalid, or exceeded the hop limit.
+    #[error("the admin request to {url} was redirected {reason}; check the broker's advertised web addresses")]
     Redirect {
-        /// The URL that redirected.
         url: String,
-        /// Where to, and why it is not followed.
+        /// The redirect target, and why it was not followed.
         reason: String,
     },
-    /// An answer that Pulsar does not give.
-    #[error("{url}: the answer is not what Pulsar's admin interface gives: {reason}; is another program there?")]
+    #[error("unexpected response from {url}: {reason}; check that this is Pulsar's admin API")]
     Answer {
-        /// The request's URL.
         url: String,
-        /// What is wrong with it.
         reason: String,
     },
 }
 
 impl AdminError {
-    /// A broker that has just started does not know its own cluster yet: HTTP 412 "Clusters do not exist" at a tenant (seen on
-    /// 4.0.7). It is gone within seconds, or for good when the name is wrong: worth trying again while somebody waits.
+    /// Returns `true` for HTTP 412 "Clusters do not exist", which a newly started broker returns for a tenant (seen
+    /// with 4.0.7).
+    ///
+    /// The error clears within seconds unless the cluster name is wrong, so it is worth retrying while the caller is
+    /// willing to wait.
     pub fn may_be_starting(&self) -> bool {
         matches!(self, Self::Refused { status: 412, reason, .. } if reason.contains("Clusters do not exist"))
     }
 
-    /// What to do about it.
     pub fn class(&self) -> Class {
         match self {
             Self::Unreachable { .. } => Class::Retry,
@@ -107,7 +91,7 @@ impl AdminError {
     }
 }
 
-/// An error below HTTP.
+/// Converts a DNS, connection or TLS failure into an [`AdminError`] with a remedy.
 pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
     let url = url.to_owned();
     if let Some(tls) = tls_cause(error) {
@@ -115,12 +99,12 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
     }
     let (reason, way_out) = match error {
         ureq::Error::HostNotFound => (UNKNOWN_HOST.to_owned(), UNKNOWN_HOST_WAY_OUT),
-        // What std says when the system's resolver fails; it has no kind of its own.
+        // std has no `ErrorKind` for resolver failures, so match on its message.
         ureq::Error::Io(e) if e.to_string().starts_with("failed to lookup address") => {
             (format!("{UNKNOWN_HOST} ({e})"), UNKNOWN_HOST_WAY_OUT)
         }
         ureq::Error::Timeout(which) => (
-            format!("no answer in time ({which})"),
+            format!("timed out ({which})"),
             "check that the broker runs and that a firewall lets its web port through",
         ),
         ureq::Error::Io(e) if e.kind() == io::ErrorKind::ConnectionRefused => (
@@ -132,7 +116,7 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
             "if this port speaks TLS, write https:// in `admin`; if it is the service port (6650), write the web port (8080)",
         ),
         ureq::Error::Protocol(e) => (
-            format!("not an HTTP answer ({e})"),
+            format!("not an HTTP response ({e})"),
             "if this port speaks TLS, write https:// in `admin`; if it is the service port (6650), write the web port (8080)",
         ),
         e => (e.to_string(), "check `admin`"),
@@ -140,7 +124,7 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
     AdminError::Unreachable { url, reason: clean(&reason), way_out }
 }
 
-/// rustls' reason, also where it travels inside an I/O error.
+/// Extracts the rustls error, even if it is wrapped in an I/O error.
 fn tls_cause(error: &ureq::Error) -> Option<&rustls::Error> {
     match error {
         ureq::Error::Rustls(e) => Some(e),
@@ -158,10 +142,10 @@ fn tls_cause(error: &ureq::Error) -> Option<&rustls::Error> {
 fn tls_way_out(error: &rustls::Error) -> &'static str {
     use rustls::CertificateError as Bad;
     match error {
-        rustls::Error::InvalidMessage(_) => "if this port speaks no TLS, write http:// in `admin`",
-        rustls::Error::InvalidCertificate(Bad::UnknownIssuer) => "set ca_file to the authority that signed it",
+        rustls::Error::InvalidMessage(_) => "if this port does not use TLS, write http:// in `admin`",
+        rustls::Error::InvalidCertificate(Bad::UnknownIssuer) => "set ca_file to the CA certificate that signed it",
         rustls::Error::InvalidCertificate(Bad::NotValidForName | Bad::NotValidForNameContext { .. }) => {
-            "write a name in `admin` that the certificate carries"
+            "use a host name in `admin` that the certificate lists"
         }
         rustls::Error::InvalidCertificate(
             Bad::Expired | Bad::ExpiredContext { .. } | Bad::NotValidYet | Bad::NotValidYetContext { .. },
@@ -170,25 +154,25 @@ fn tls_way_out(error: &rustls::Error) -> &'static str {
     }
 }
 
-/// A refusal: `reason` is Pulsar's own, if it gave one.
+/// Converts an HTTP error status into an [`AdminError`] with a remedy. `reason` is Pulsar's error text, if any.
 pub(super) fn refused(url: &str, status: u16, reason: Option<String>, with_token: bool) -> AdminError {
     let way_out = match (status, with_token, reason.is_some()) {
-        (401, false, _) => "the cluster wants a token: set token_file to a superuser's",
-        (401, true, false) => "the token is wrong, expired, or signed with another key: make a new one",
-        (403, false, _) => "the cluster does not let everybody do this: set token_file to a superuser's token",
-        // 4.0.7 answers 401 with a reason when it knows the role well and does not let it.
+        (401, false, _) => "the cluster requires a token: set token_file to a superuser's token",
+        (401, true, false) => "the token is wrong, expired, or signed with another key: create a new one",
+        (403, false, _) => "the cluster denies this to anonymous clients: set token_file to a superuser's token",
+        // 4.0.7 returns 401 with a reason if the role is authenticated but not authorized.
         (401 | 403, true, _) => "the token's role may not do this: use the token of one of the broker's superUserRoles",
         (404, _, false) => "this is not Pulsar's admin interface: check host, port and path of `admin`",
-        (404, ..) => "somebody removed it in the meantime, or `admin` is another cluster's: run it again",
-        (408 | 429 | 500..=599, ..) => "this may pass: run it again; otherwise the broker's log has the cause",
+        (404, ..) => "the resource was removed in the meantime, or `admin` points to another cluster: run the command again",
+        (408 | 429 | 500..=599, ..) => "this may be temporary: run the command again, and check the broker's log if it persists",
         (412, ..) => "check the names in the configuration",
-        _ => "the broker's log may say more",
+        _ => "check the broker's log for details",
     };
     let reason = clean(&reason.unwrap_or_else(|| "no reason given".to_owned()));
     AdminError::Refused { url: url.to_owned(), status, reason, way_out }
 }
 
-/// One line of bounded length without control characters: a server's text ends in terminals and logs.
+/// Reduces a server's text to one bounded line without control characters, so that it is safe in terminals and logs.
 fn clean(text: &str) -> String {
     let line: String = text.lines().next().unwrap_or_default().chars().filter(|c| !c.is_control()).collect();
     match line.char_indices().nth(REASON_CHARS_MAX) {

@@ -1,4 +1,4 @@
-//! Tests of the admin interface: addresses, answers, errors and what to do about them.
+//! Tests the Pulsar admin client: URLs, responses, errors and their remedies.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -10,7 +10,7 @@ use crate::admin_error::Class;
 use tidegate_common::sys::tasks;
 use tidegate_config::edge::Secret;
 
-/// Answers one request per text, in order, each on its own connection; returns what was asked.
+/// Serves `answers` in order, one per connection. The thread returns the requests that it received.
 fn serve(answers: Vec<String>) -> (String, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -71,7 +71,7 @@ fn redirects_end_and_never_leave_https() {
     assert!(error.to_string().contains("more than 5 redirects"), "{error}");
     assert_eq!(server.join().unwrap().len(), REDIRECTS_MAX + 1);
 
-    assert!(follow("https://a/x", "http://b/x").unwrap_err().to_string().contains("show the token"));
+    assert!(follow("https://a/x", "http://b/x").unwrap_err().to_string().contains("send the token unencrypted"));
     assert_eq!(follow("https://a/x", "https://b/x").unwrap(), "https://b/x");
     assert!(follow("http://a/x", "/x").is_err());
 }
@@ -102,7 +102,7 @@ fn an_answer_without_end_is_cut() {
     let endless = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{}", " ".repeat(ANSWER_BYTES_MAX as usize + 2));
     let (url, server) = serve(vec![endless]);
     assert!(Admin::new(&url, &Credentials::None, None).unwrap().get::<Value>("x").is_err());
-    drop(server); // its write may fail: we hang up
+    drop(server); // its write may fail because the client disconnects
 }
 
 #[test]

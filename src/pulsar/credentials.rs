@@ -1,5 +1,6 @@
-//! What we show to Pulsar: a token, from the configuration or from a file that may be replaced at any time.
-//! One set of rules for what a token is, whoever shows it: uplink, cloud, admin interface.
+//! Loads and validates the token for Pulsar, from the configuration or from a file that may be replaced at any time.
+//!
+//! The uplink, the cloud and the admin client all apply the same rules.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -12,49 +13,41 @@ use tokio::io::AsyncReadExt;
 use tidegate_config::edge::Secret;
 use tidegate_config::{cloud, edge};
 
-/// Longest token taken. JSON web tokens have some hundred bytes; Pulsar's frames end at 5 MiB.
+/// Maximum token length in bytes. A JWT has a few hundred, and Pulsar frames are limited to 5 MiB.
 pub const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
-/// Where the token comes from.
+/// The source of the token that authenticates this process to Pulsar.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credentials {
-    /// None is shown.
+    /// Connect without a token.
     None,
-    /// Always this one.
+    /// A fixed token from the configuration.
     Token(Secret),
-    /// What the file holds at the moment of each connect.
+    /// A token file, which is read again on every connect.
     File(PathBuf),
 }
 
-/// Why there is no token to show. Never holds the token.
+/// An error loading the Pulsar token. It never contains the token itself.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// The file cannot be read.
-    #[error("token file {}: {reason}", path.display())]
+    #[error("cannot read the token file {}: {reason}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What happened.
         reason: io::Error,
     },
-    /// The file holds no token.
-    #[error("token file {} holds no token: {reason}", path.display())]
+    #[error("the token file {} does not contain a valid token: {reason}", path.display())]
     Content {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         reason: &'static str,
     },
-    /// The token in the configuration is none.
-    #[error("the configured token is none: {reason}")]
+    #[error("the configured token is invalid: {reason}")]
     Configured {
-        /// What is wrong with it.
         reason: &'static str,
     },
 }
 
 impl CredentialsError {
-    /// The key of the configuration that can mend it.
+    /// Returns the name of the configuration key to check.
     pub fn key(&self) -> &'static str {
         match self {
             Self::Configured { .. } => "token",
@@ -76,7 +69,7 @@ impl From<&cloud::Pulsar> for Credentials {
 }
 
 impl Credentials {
-    /// A file wins over a token.
+    /// Chooses the token source. A token file takes precedence over an inline token.
     fn of(file: Option<&PathBuf>, token: Option<&Secret>) -> Self {
         match (file, token) {
             (Some(path), _) => Self::File(path.clone()),
@@ -85,7 +78,7 @@ impl Credentials {
         }
     }
 
-    /// The token as it is now.
+    /// Returns the current token, reading the token file if there is one.
     pub async fn token(&self) -> Result<Option<Secret>, CredentialsError> {
         match self {
             Self::File(path) => self.parse(&read(path).await.map_err(|e| unread(path, e))?).map(Some),
@@ -93,7 +86,7 @@ impl Credentials {
         }
     }
 
-    /// The token as it is now, for code that may block.
+    /// The blocking version of [`Self::token`].
     pub fn token_blocking(&self) -> Result<Option<Secret>, CredentialsError> {
         match self {
             Self::None => Ok(None),
@@ -102,7 +95,7 @@ impl Credentials {
         }
     }
 
-    /// These hold no token, for `reason`.
+    /// Builds the error for an invalid token from this source.
     pub(super) fn unfit(&self, reason: &'static str) -> CredentialsError {
         match self {
             Self::File(path) => CredentialsError::Content { path: path.clone(), reason },
@@ -115,7 +108,7 @@ impl Credentials {
     }
 }
 
-/// The end of a JSON web token, as it says itself, in seconds since 1970.
+/// Returns the `exp` claim of a JWT in Unix seconds, without verifying the token.
 pub fn end_s(token: &Secret) -> Option<i64> {
     let claims = URL_SAFE_NO_PAD.decode(token.reveal().split('.').nth(1)?).ok()?;
     serde_json::from_slice::<serde_json::Value>(&claims).ok()?.get("exp")?.as_i64()
@@ -125,7 +118,7 @@ fn unread(path: &Path, reason: io::Error) -> CredentialsError {
     CredentialsError::Read { path: path.to_owned(), reason }
 }
 
-// Both stop one byte after the longest token: a file without an end, such as a device, is not read into memory.
+// Both readers stop one byte past the limit, so that an endless file such as a device cannot exhaust memory.
 
 async fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
@@ -139,12 +132,12 @@ fn read_blocking(path: &Path) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// A token is one word of visible ASCII, so that it fits a header as well as a frame.
+/// Validates a token: a single word of visible ASCII, so that it fits both an HTTP header and a protocol frame.
 fn parse(content: &[u8]) -> Result<Secret, &'static str> {
     if content.len() as u64 > TOKEN_BYTES_MAX {
-        return Err("it has more than 64 KiB");
+        return Err("it exceeds 64 KiB");
     }
-    let strange = "it holds characters that no token has";
+    let strange = "it contains invalid characters";
     match std::str::from_utf8(content).map_err(|_| strange)?.trim() {
         "" => Err("it is empty"),
         token if token.contains(char::is_whitespace) => Err("it has more than one word"),
@@ -157,7 +150,7 @@ fn parse(content: &[u8]) -> Result<Secret, &'static str> {
 mod tests {
     use super::*;
 
-    /// What both ways of reading say; they must agree.
+    /// Reads the token both asynchronously and blocking, and asserts that the results match.
     async fn both(credentials: &Credentials) -> Result<String, String> {
         let text = |r: Result<Option<Secret>, CredentialsError>| {
             r.map(|token| token.unwrap().reveal().to_owned()).map_err(|e| e.to_string())

@@ -1,5 +1,5 @@
-//! What edge and cloud share of Pulsar: names of topics, producers and properties; credentials; the admin interface; its binary
-//! protocol as a gateway speaks it.
+//! Pulsar support shared by edge and cloud: names of topics, producers and properties, credentials, the admin API, and
+//! the binary protocol.
 
 pub mod admin;
 pub mod admin_error;

@@ -1,10 +1,10 @@
-//! Murmur3 (x86, 32 bit, seed 0) as Pulsar's clients compute it for partitions. [pure]
+//! Computes Murmur3 (x86, 32 bits, seed 0) the way Pulsar clients do to choose a partition. [pure]
 //!
-//! Clients differ by default (Java: `String.hashCode`; Python, C++: `boost::hash`), but all of them
-//! offer this one as `Murmur3_32Hash`; a producer in another language that is to share a lane's order
-//! per key must choose it. The `pulsar` crate's own hash lacks the sign mask.
+//! Default hashes differ between clients (Java: `String.hashCode`, Python and C++: `boost::hash`), but all offer this
+//! one as `Murmur3_32Hash`. A producer in another language must select it to preserve a lane's per-key order. The hash
+//! in the `pulsar` crate lacks the sign mask.
 
-/// The hash of `key`, with Java's sign bit cleared.
+/// Returns the Murmur3 hash of `key` with the sign bit cleared, like the Java client.
 pub fn java(key: &[u8]) -> u32 {
     const C1: u32 = 0xcc9e_2d51;
     const C2: u32 = 0x1b87_3593;

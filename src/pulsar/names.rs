@@ -1,144 +1,142 @@
-//! Names on Pulsar: topics, producers, subscriptions, message properties. [pure]
+//! The names that Tidegate uses in Pulsar: namespaces, topics, producers and message properties. [pure]
 
-/// Namespace of the lanes' topics, below the tenant.
+/// The namespace that holds the lanes' event topics.
 pub const TELEMETRY: &str = "telemetry";
 
-/// Namespace of inboxes and commands: the cloud writes, gateways read.
+/// The namespace for inboxes and device commands, written by the cloud and read by gateways.
 pub const CONTROL: &str = "control";
 
-/// Namespace of what gateways say about themselves: gateways write, the cloud reads. Of its own because it is kept for
-/// days, and the rest for ever.
+/// The namespace for gateway reports, written by gateways and read by the cloud. It is separate because reports are
+/// retained for days, and the other control data forever.
 pub const REPORTS: &str = "reports";
 
-/// Namespace of the log of roll-outs and of the documents: only the cloud's processes read and write here. Of its own
-/// because nothing of it may ever be trimmed, and because a gateway that could write here could give orders to all.
+/// The namespace for the rollout log and documents, accessible only to the cloud. It is separate because it must never
+/// be trimmed, and write access would give control of the whole fleet.
 pub const ROLLOUTS: &str = "rollouts";
 
-/// Namespace of models: the cloud writes packs, gateways read them, training pipelines write updates. Kept for ever: a pack
-/// is the only place where a version's bytes are.
+/// The namespace for model packs, which gateways read, and for updates from training pipelines. It is retained forever,
+/// because a pack is the only copy of a version's data.
 pub const MODELS: &str = "models";
 
-/// Message property: `node.incarnation.lane`.
+/// Message property with the event's stream, as `node.incarnation.lane`.
 pub const STREAM: &str = "tg_stream";
-/// Message property: the event's sequence in its stream, in decimal.
+/// Message property with the event's sequence number within its stream, in decimal.
 pub const SEQ: &str = "tg_seq";
-/// Message property: `"1"` when the event was delivered from a backlog.
+/// Message property that is `"1"` if the event was delivered from a backlog.
 pub const LATE: &str = "tg_late";
-/// Message property: which replay has copied the event to where it is.
+/// Message property that identifies the replay that copied the event to this topic.
 pub const REPLAY: &str = "tg_replay";
-/// Message property: the event's id, as CloudEvents' Kafka binding names its headers.
+/// Message property with the CloudEvents `id`. The `ce_` names follow the CloudEvents Kafka binding.
 pub const ID: &str = "ce_id";
-/// Message property: the event's source.
 pub const SOURCE: &str = "ce_source";
-/// Message property: CloudEvents' version, "1.0".
+/// Message property with the CloudEvents specification version, "1.0".
 pub const SPECVERSION: &str = "ce_specversion";
-/// Message property: the event's type.
 pub const TYPE: &str = "ce_type";
-/// Message property: the event's subject.
 pub const SUBJECT: &str = "ce_subject";
-/// Message property: the event's time.
 pub const TIME: &str = "ce_time";
-/// Message property: the URI of the data's schema.
+/// Message property with the URI of the schema that the event data follows.
 pub const DATASCHEMA: &str = "ce_dataschema";
-/// Message property: the media type of the data.
+/// Message property with the media type of the event data.
 pub const CONTENT_TYPE: &str = "content-type";
-/// Prefix of all other attributes' properties.
+/// Prefix of the message properties that carry all other CloudEvents attributes.
 pub const CE_PREFIX: &str = "ce_";
 
-/// Topic of a lane.
+/// Returns the topic that receives a lane's events.
 pub fn lane_topic(tenant: &str, lane: &str) -> String {
     format!("persistent://{tenant}/{TELEMETRY}/{lane}")
 }
 
-/// Topic for events of a lane that could not be stored.
+/// Returns a lane's dead letter topic, for events that could not be stored.
 pub fn dead_topic(tenant: &str, lane: &str) -> String {
     format!("persistent://{tenant}/{TELEMETRY}/{lane}-dead")
 }
 
-/// Topic with a node's full desired state; the newest message counts.
+/// Returns the topic that holds a node's full desired state. Only its newest message counts.
 pub fn inbox_topic(tenant: &str, node: &str) -> String {
     format!("persistent://{tenant}/{CONTROL}/inbox-{node}")
 }
 
-/// Topic with the commands for a node's devices; each counts until the node has taken it or it expires.
+/// Returns the topic with commands for a node's devices. Each command is pending until the node accepts it or it
+/// expires.
 pub fn commands_topic(tenant: &str, node: &str) -> String {
     format!("persistent://{tenant}/{CONTROL}/commands-{node}")
 }
 
-/// Topic with what all nodes say about themselves and their assignments; keyed by node.
+/// Returns the topic on which all nodes report their state, keyed by node.
 pub fn reports_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{REPORTS}/nodes")
 }
 
-/// Topic with the log of configuration's roll-outs: its order decides, and nothing of it may be lost.
+/// Returns the topic with the log of configuration rollouts. Its order is authoritative, and no entry may be lost.
 pub fn rollouts_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/config")
 }
 
-/// Topic with the keys of gateways that the cloud has pinned: whose reports count.
+/// Returns the topic with the pinned gateway keys, which the cloud uses to verify reports.
 pub fn keys_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/keys")
 }
 
-/// Topic with the signed documents and keyrings.
+/// Returns the topic that stores signed documents and keyrings.
 pub fn documents_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/documents")
 }
 
-/// Topic whose only producer has the lead among the cloud's processes; it has no messages.
+/// Returns the topic used for leader election. It has no messages: the process with the exclusive producer is the
+/// leader.
 pub fn lead_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/lead")
 }
 
-/// Topic with the record of orders: who gave them, and what they came to.
+/// Returns the topic with the operator log, which records who requested each change and its result.
 pub fn orders_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/orders")
 }
 
-/// Topic with the catalogue of models: which versions there are, whole.
+/// Returns the topic with the model catalog, which lists all completely published versions.
 pub fn catalogue_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/models")
 }
 
-/// Topic with the pack of one version of a model.
+/// Returns the topic that holds the pack of one model version.
 pub fn pack_topic(tenant: &str, name: &str, version: u64) -> String {
     format!("persistent://{tenant}/{MODELS}/pack-{name}-{version}")
 }
 
-/// Topic to which training pipelines send models.
+/// Returns the topic to which training pipelines send new models.
 pub fn updates_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{MODELS}/updates")
 }
 
-/// Topic in which they are told what became of them.
+/// Returns the topic on which training pipelines receive the results of their model updates.
 pub fn results_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{MODELS}/results")
 }
 
-/// One partition of a partitioned topic.
+/// Returns the name of one partition of a partitioned topic.
 pub fn partition(topic: &str, index: u32) -> String {
     format!("{topic}-partition-{index}")
 }
 
-/// A stream: one lane in one life of one gateway's outbox. Sequences count within it.
+/// One lane within one incarnation of a gateway's outbox. Sequence numbers are unique within a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Stream {
-    /// The gateway.
     pub node: String,
-    /// The outbox's life.
+    /// The random ID of the outbox, which changes when the disk is replaced.
     pub incarnation: String,
-    /// The lane.
     pub lane: String,
 }
 
 impl Stream {
-    /// Name of its producer at `cluster`. The cluster is part of it because deduplication state is
-    /// replicated with the messages: a producer that failed over and came back would be refused its own events.
+    /// Returns the stream's producer name at `cluster`.
+    ///
+    /// The name includes the cluster because deduplication state is replicated with the messages. Otherwise a producer
+    /// that failed over and came back would have its events dropped as duplicates.
     pub fn producer(&self, cluster: &str) -> String {
         format!("{self}@{cluster}")
     }
 
-    /// Reads `node.incarnation.lane`; none of the parts has a dot.
+    /// Parses a stream name of the form `node.incarnation.lane`. The parts must not contain dots.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.');
         let mut next = || parts.next().filter(|p| !p.is_empty()).map(str::to_owned);

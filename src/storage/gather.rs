@@ -1,22 +1,23 @@
-//! Group commit: after a commit for several callers, the next one waits briefly until they append again. [pure]
+//! Delays a group commit briefly, so that the callers of the previous commit can append again. [pure]
 //!
 //! Without this wait every second commit would contain only the fastest caller's data. A single caller never waits.
 
 use std::time::Duration;
 
-/// Upper limit of the wait.
+/// Maximum time that a commit waits for more appends.
 const WAIT_MAX: Duration = Duration::from_micros(500);
 
-/// How long the next commit waits for more appends.
+/// The conditions that end a commit's wait for more appends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gather {
-    /// Number of appends that end the wait.
+    /// The wait ends as soon as this many appends are queued.
     pub appends: usize,
     pub at_most: Duration,
 }
 
 impl Gather {
-    /// Returns the wait that follows a commit of `appends`, which took `commit`.
+    /// Returns the wait for the next commit, given the previous commit's number of `appends` and its duration `commit`.
+    /// Returns `None` after a single append.
     pub fn after(appends: usize, commit: Duration) -> Option<Self> {
         (appends > 1).then(|| Self { appends, at_most: (commit / 4).min(WAIT_MAX) })
     }

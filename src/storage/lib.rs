@@ -1,4 +1,5 @@
-//! What must survive a power cut: the outbox keeps events until they are delivered, the journal keeps state that lives in memory.
+//! Storage that survives power loss. The outbox keeps events until they are delivered, and the journal persists
+//! in-memory state.
 
 mod gather;
 pub mod journal;

@@ -1,15 +1,15 @@
-//! What the program says to C and to the kernel itself. The only file with `unsafe` code, and nothing else.
+//! Defines and calls C functions. This is the only file with `unsafe` code, and it contains nothing else.
 //!
-//! sled 0.34.7 calls the C symbol `sync_file_range`, which is defined here: see `sync_barrier` for why, and for what it does. The
-//! linker prefers the definition in the executable over libc's, with glibc and with static musl alike.
+//! sled 0.34.7 calls the C symbol `sync_file_range`, which this file overrides (`sync_barrier` explains why). The
+//! linker prefers the executable's definition to libc's, with both glibc and static musl.
 #![allow(unsafe_code)] // defines and calls C symbols
 
 use super::sync_barrier;
 
-/// sled's idea of a sync, made a real one. Returns −1 with `errno` set if the disk refuses, which sled
-/// hands on as the error of `flush`.
-// SAFETY: the name and the types are those of libc's own definition, which this one replaces for the whole
-// executable; it calls nothing but async-signal-safe functions and touches nothing but atomics.
+/// Replaces libc's `sync_file_range`, which sled uses as its sync, with `fdatasync`. On failure, returns -1 and sets
+/// `errno`, which sled reports as the error of `flush`.
+// SAFETY: the name and signature match libc's definition, which this one replaces for the whole executable. It calls
+// only async-signal-safe functions and accesses only atomics.
 #[unsafe(no_mangle)]
 pub extern "C" fn sync_file_range(
     fd: libc::c_int,
@@ -20,43 +20,43 @@ pub extern "C" fn sync_file_range(
     sync_barrier::sync(fd)
 }
 
-/// `fdatasync`, with its answer and `errno`.
+/// Calls `fdatasync` and passes on its return value and `errno`.
 pub(super) fn sync(fd: libc::c_int) -> libc::c_int {
-    // SAFETY: fdatasync takes any number; an fd that is not open gives EBADF.
+    // SAFETY: fdatasync accepts any number and returns EBADF for an fd that is not open.
     unsafe { libc::fdatasync(fd) }
 }
 
 #[cfg(test)]
-/// Lets one file call of this process fail. The test's program defines the C functions that the standard library and sled
-/// call, as it does with `sync_file_range` above; unless a fault is armed they only hand on to the kernel.
+/// Injects failures into this process's file system calls. The test binary overrides the C functions that the standard
+/// library and sled call. Unless a fault is armed, they forward to the kernel.
 pub mod faults {
     use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
     use std::sync::{Mutex, OnceLock};
 
-    /// So many calls from now one fails; 0: none does.
+    /// Number of calls until one fails; 0 if no fault is armed.
     static LEFT: AtomicU64 = AtomicU64::new(0);
     static ERRNO: AtomicI32 = AtomicI32::new(0);
     static FAILED: Mutex<Option<&'static str>> = Mutex::new(None);
 
-    /// The `n`-th call from now on fails with `errno`.
+    /// Makes the `n`-th call from now fail with `errno`.
     pub fn arm(n: u64, errno: i32) {
         ERRNO.store(errno, Ordering::Release);
         LEFT.store(n, Ordering::Release);
     }
 
-    /// No call fails any more; which one did, if one did.
+    /// Disarms the fault and returns the name of the call that failed, if any.
     pub fn disarm() -> Option<&'static str> {
         LEFT.store(0, Ordering::Release);
         FAILED.lock().unwrap().take()
     }
 
-    /// The inode of a file whose syncs by sled are refused, as by a disk that is ill; 0: none.
+    /// Inode of the file for which sled's syncs fail, as on a failing disk; 0 for none.
     pub static REFUSED_INODE: AtomicU64 = AtomicU64::new(0);
 
     pub fn is_refused(fd: i32) -> bool {
         let inode = REFUSED_INODE.load(Ordering::Acquire);
         inode != 0 && is_of(fd, inode) && {
-            // Sets errno as fdatasync would: this number is never a file's.
+            // Sets errno as a failed fdatasync would, because -1 is never a valid fd.
             super::sync(-1);
             true
         }
@@ -68,22 +68,22 @@ pub mod faults {
             return false;
         }
         *FAILED.lock().unwrap() = Some(call);
-        // SAFETY: errno is this thread's own.
+        // SAFETY: errno is thread-local.
         unsafe { *libc::__errno_location() = ERRNO.load(Ordering::Acquire) };
         true
     }
 
-    /// Not a pipe, nor what wakes a thread of the runtime.
+    /// Returns whether `fd` is a regular file, as opposed to a pipe or the runtime's wake-up fd.
     fn is_file(fd: i32) -> bool {
-        // SAFETY: the caller holds it open.
+        // SAFETY: the caller keeps the fd open.
         let file = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
         rustix::fs::fstat(file).is_ok_and(|s| rustix::fs::FileType::from_raw_mode(s.st_mode).is_file())
     }
 
-    /// A planted bug: these syncs are not made. `events`: of the files with events; `notes`: of all others.
+    /// The syncs that are skipped to simulate a bug: `events` for the files with events, `notes` for all other files.
     static LEFT_OUT: OnceLock<String> = OnceLock::new();
 
-    /// From now on this process leaves out the syncs of `what`.
+    /// Skips all future syncs of the files selected by `what` (`events` or `notes`).
     pub fn leave_out(what: &str) {
         LEFT_OUT.set(what.to_owned()).unwrap();
     }
@@ -99,23 +99,23 @@ pub mod faults {
         })
     }
 
-    /// A page that the disk cannot read: the inode of its file (0: there is none), and where it begins.
+    /// Inode (0 for none) and offset of the page whose reads fail.
     static UNREADABLE: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
     const PAGE_BYTES: u64 = 4096;
 
-    /// From now on the page at `at` of the file `inode` cannot be read, and any other page can.
+    /// Makes reads of the page at offset `at` in the file `inode` fail. Replaces any earlier unreadable page.
     pub fn spoil(inode: u64, at: u64) {
         UNREADABLE[1].store(at, Ordering::Release);
         UNREADABLE[0].store(inode, Ordering::Release);
     }
 
     fn is_of(fd: i32, inode: u64) -> bool {
-        // SAFETY: the caller holds it open.
+        // SAFETY: the caller keeps the fd open.
         let file = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
         rustix::fs::fstat(file).is_ok_and(|s| s.st_ino == inode)
     }
 
-    /// How many of `len` bytes from `at` on the disk can read.
+    /// Returns how many of the `len` bytes at offset `at` precede the unreadable page.
     fn readable(fd: i32, at: u64, len: usize) -> usize {
         let [inode, page] = [0, 1].map(|i: usize| UNREADABLE[i].load(Ordering::Acquire));
         if inode == 0 || at >= page + PAGE_BYTES || !is_of(fd, inode) {
@@ -124,21 +124,21 @@ pub mod faults {
         len.min(usize::try_from(page.saturating_sub(at)).unwrap())
     }
 
-    // SAFETY: name and types are libc's; the kernel gets what the caller gave, or the first part of it.
+    // SAFETY: the name and signature match libc's. The kernel receives the caller's buffer, or a prefix of it.
     #[unsafe(no_mangle)]
     extern "C" fn pread64(fd: i32, bytes: *mut u8, len: usize, at: i64) -> isize {
         let readable = readable(fd, at as u64, len);
         if readable == 0 && len > 0 {
-            // SAFETY: errno is this thread's own.
+            // SAFETY: errno is thread-local.
             unsafe { *libc::__errno_location() = libc::EIO };
             return -1;
         }
         let part = libc::iovec { iov_base: bytes.cast(), iov_len: readable };
-        // SAFETY: as above. Not by syscall(2): 32-bit ARM wants `at` in other registers than that gives it.
+        // SAFETY: as above. syscall(2) would pass `at` in the wrong registers on 32-bit ARM.
         unsafe { libc::preadv64(fd, &part, 1, at) }
     }
 
-    // SAFETY: name and types are libc's; the kernel gets what the caller gave.
+    // SAFETY: the name and signature match libc's, and the arguments are forwarded unchanged.
     #[unsafe(no_mangle)]
     extern "C" fn pwrite64(fd: i32, bytes: *const u8, len: usize, at: i64) -> isize {
         if fails("pwrite64") {
@@ -149,16 +149,16 @@ pub mod faults {
         unsafe { libc::pwritev64(fd, &part, 1, at) }
     }
 
-    /// The inode of a file whose syncs are counted (0: of none), and how many there were.
+    /// Inode of the file whose syncs are counted (0 for none), and the count.
     static WATCHED: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
 
-    /// From now on the syncs of the file `inode` are counted.
+    /// Starts counting the syncs of the file `inode`.
     pub fn watch(inode: u64) {
         WATCHED[1].store(0, Ordering::Release);
         WATCHED[0].store(inode, Ordering::Release);
     }
 
-    /// How many there were.
+    /// Returns the number of syncs of the file since the call to [`watch`].
     pub fn syncs() -> u64 {
         WATCHED[1].load(Ordering::Acquire)
     }
@@ -174,11 +174,11 @@ pub mod faults {
         if is_left_out(fd) {
             return 0;
         }
-        // SAFETY: the kernel gets what the caller gave.
+        // SAFETY: the caller's argument is forwarded unchanged.
         unsafe { libc::syscall(number, fd) as i32 }
     }
 
-    // SAFETY: name and types are libc's.
+    // SAFETY: the name and signature match libc's.
     #[unsafe(no_mangle)]
     extern "C" fn fsync(fd: i32) -> i32 {
         sync("fsync", libc::SYS_fsync, fd)
@@ -192,7 +192,7 @@ pub mod faults {
 
     macro_rules! faulted {
         ($($name:ident($($arg:ident: $type:ty),*) -> $answer:ty = $number:ident($($given:expr),*) if $counts:expr;)*) => {$(
-            // SAFETY: name and types are libc's; the kernel gets what the caller gave.
+            // SAFETY: the name and signature match libc's, and the arguments are forwarded unchanged.
             #[unsafe(no_mangle)]
             extern "C" fn $name($($arg: $type),*) -> $answer {
                 if $counts && fails(stringify!($name)) {

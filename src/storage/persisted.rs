@@ -1,7 +1,8 @@
-//! State in memory whose changes are on disk before anybody is told of them.
+//! Keeps state in memory and writes every change to a journal before it is acknowledged.
 //!
-//! A change takes effect in memory at once, and its records are appended to the journal under the same lock. An answer that depends on the state
-//! waits until the journal has everything written so far. If the journal fails, the state is still in memory and is written again.
+//! A change takes effect in memory immediately, and its records are appended to the journal under the same lock. A
+//! response that depends on the state waits until all earlier records are durable. If the journal fails, the state is
+//! rewritten from memory.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,38 +13,39 @@ use crate::journal::line::{Line, Millis};
 use crate::journal::time_line::Reading;
 use crate::journal::{AppendError, Journal, JournalError, Position, Settings};
 
-/// Disk space for each byte of the state: its live records must fit well into a third of the journal.
+/// Bytes of disk space per byte of state. The live records must fit comfortably into a third of the journal.
 pub const DISK_FACTOR: u64 = 6;
 
-/// Smallest and largest size of a segment of the journal.
+/// Minimum and maximum size of a journal segment, in bytes.
 const SEGMENT_BYTES: (u64, u64) = (64 << 10, 4 << 20);
 
-/// Bytes that a compaction writes at a time. It holds the lock meanwhile, so they are few.
+/// Bytes that a compaction writes per step. Kept small because each step holds the state's lock.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Longest wait for the disk when closing.
+/// Maximum time to wait for the disk when closing the journal.
 const CLOSE_MAX: Duration = Duration::from_secs(10);
 
 /// State that can be restored from the records of its changes.
 pub trait Recorded {
-    /// A change.
+    /// The journal record that describes one change of the state.
     type Record;
-    /// Position within a compaction.
+    /// The position at which a compaction continues reading the live records.
     type Cursor;
 
     fn encode(record: &Self::Record) -> Vec<u8>;
 
-    /// The record that keeps the timeline across restarts.
+    /// Creates the record that persists the timeline across restarts.
     fn of_time(reading: Reading) -> Self::Record;
 
-    /// Approximate size of all live records, in bytes.
+    /// Returns the approximate size of all live records, in bytes.
     fn alive_bytes(&self) -> u64;
 
-    /// Returns about `bytes_max` bytes of live records after `from`, and where to continue; `None` after the last ones.
+    /// Returns about `bytes_max` bytes of live records after `from`, and the cursor for the next call (`None` at the
+    /// end).
     fn alive(&self, from: Option<&Self::Cursor>, bytes_max: usize) -> (Vec<Self::Record>, Option<Self::Cursor>);
 }
 
-/// State and its journal; see the module.
+/// In-memory state together with the journal that makes it durable.
 #[derive(Debug)]
 pub struct Persisted<S> {
     state: Mutex<S>,
@@ -52,16 +54,16 @@ pub struct Persisted<S> {
     changed: Notify,
 }
 
-/// The outcome of a change.
+/// The result of [`PersistentState::change`] and the records that it appended.
 #[must_use]
 pub struct Changed<T, R> {
     pub result: T,
     pub records: Vec<R>,
-    /// Journal position that must be durable before the change, and all state that it has read, is durable.
+    /// The journal position to wait for. Once it is durable, so are the change and all state that the change has read.
     pub position: Result<Position, AppendError>,
 }
 
-/// Settings of the journal for a state of up to `bytes_max` bytes.
+/// Returns the journal settings for a state of up to `bytes_max` bytes.
 pub fn settings(durable: bool, bytes_max: u64) -> Settings {
     let segment_bytes_max = (bytes_max / 4).clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1);
     let total_bytes_max = bytes_max.saturating_mul(DISK_FACTOR).max(segment_bytes_max * DISK_FACTOR);
@@ -69,7 +71,7 @@ pub fn settings(durable: bool, bytes_max: u64) -> Settings {
 }
 
 impl<S: Recorded> Persisted<S> {
-    /// `state` and `line` must have been restored from `journal`.
+    /// Combines a journal with the state and timeline that were restored from it.
     pub fn new(state: S, journal: Journal, line: Line) -> Self {
         Self { state: Mutex::new(state), journal, line, changed: Notify::new() }
     }
@@ -78,13 +80,13 @@ impl<S: Recorded> Persisted<S> {
         &self.journal
     }
 
-    /// The timeline, which decides when things expire.
+    /// Returns the timeline that expiry times refer to.
     pub fn line(&self) -> &Line {
         &self.line
     }
 
     pub fn lock(&self) -> MutexGuard<'_, S> {
-        // A panic leaves no half-made change: each is complete in one step.
+        // Poisoning is harmless: every change is applied in one step, so a panic cannot leave a partial one.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -104,7 +106,7 @@ impl<S: Recorded> Persisted<S> {
         Changed { result, records, position }
     }
 
-    /// Reads the state, and returns once everything that it contains is on disk.
+    /// Reads the state with `work`, and returns the result once that state is durable.
     pub async fn look<T, E>(&self, work: impl FnOnce(&S, Millis) -> T) -> Result<T, E>
     where
         E: From<AppendError> + From<JournalError>,
@@ -117,13 +119,13 @@ impl<S: Recorded> Persisted<S> {
         Ok(result)
     }
 
-    /// Waits for a change, and then for `pause`, because more changes often follow.
+    /// Waits for the next change and then sleeps for `pause`, because more changes often follow.
     pub async fn changed(&self, pause: Duration) {
         self.changed.notified().await;
         tokio::time::sleep(pause).await;
     }
 
-    /// Writes all live records again if the journal is due for compaction.
+    /// Rewrites all live records if the journal is due for compaction.
     pub async fn compact(&self) -> Result<(), String> {
         let alive = self.lock().alive_bytes();
         let Some(compaction) = self.journal.tidy(alive) else { return Ok(()) };
@@ -149,10 +151,11 @@ impl<S: Recorded> Persisted<S> {
         self.journal.durable(done).await.map_err(|e| e.to_string())
     }
 
-    /// Waits, within a limit, until everything is on disk. `what` names the state in the log.
+    /// Closes the journal and waits up to [`CLOSE_MAX`] for it to reach the disk. `what` names the state in log
+    /// messages.
     pub async fn close(&self, what: &str) {
         if tokio::time::timeout(CLOSE_MAX, self.journal.close()).await.is_err() {
-            tracing::error!("the disk did not take the state of {what} within {CLOSE_MAX:?}; leaving it");
+            tracing::error!("timed out after {CLOSE_MAX:?} while writing the state of {what} to disk; continuing to shut down");
         }
     }
 }

@@ -1,13 +1,13 @@
-//! The barrier that makes sled's `flush` mean "on disk".
+//! Makes sled's `flush` durable by turning its `sync_file_range` calls into `fdatasync`.
 //!
-//! sled 0.34.7 ends every write with `sync_file_range`, which moves dirty pages but neither the file's
-//! metadata nor the drive's own cache: after a power cut what it "flushed" may be gone. sled calls it as a
-//! C symbol, so this binary defines that symbol (`native`) and calls `fdatasync` instead; nobody else in the
-//! process calls it. Whether sled really ends up here is proved at run time ([`calls`] must grow during a
-//! sled flush), never assumed: see `outbox::segment::prove_barrier`.
+//! sled 0.34.7 ends every write with `sync_file_range`, which writes dirty pages but flushes neither the file's
+//! metadata nor the drive's cache. Flushed data can therefore be lost in a power cut. sled calls the function as a C
+//! symbol, so this binary defines that symbol (see `native`). Nothing else in the process calls it.
+//! `outbox::segment::prove_barrier` verifies at run time that the override works: [`Counts::calls`] must grow during a
+//! sled flush.
 //!
-//! How strict the barrier is belongs to the process, for the symbol has no other argument than a file:
-//! it syncs unless every user of it said that it need not.
+//! The sync mode is process-wide, because the symbol receives only a file descriptor. The barrier syncs unless all of
+//! its users have opted out.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
@@ -20,7 +20,8 @@ static NANOS: AtomicU64 = AtomicU64::new(0);
 static STRICT: AtomicUsize = AtomicUsize::new(0);
 static LAX: AtomicUsize = AtomicUsize::new(0);
 
-/// What `sync_file_range` does instead of what its name says: see there for the answer.
+/// Implements our `sync_file_range`: calls `fdatasync` unless all users have opted out. Returns 0, or -1 with `errno`
+/// set.
 pub(super) fn sync(fd: libc::c_int) -> libc::c_int {
     CALLS.fetch_add(1, Ordering::Relaxed);
     if STRICT.load(Ordering::Acquire) == 0 && LAX.load(Ordering::Acquire) > 0 {
@@ -40,18 +41,17 @@ pub(super) fn sync(fd: libc::c_int) -> libc::c_int {
     answer
 }
 
-/// What the barrier has seen since the process started.
+/// Statistics of sled's syncs since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Syncs asked for.
+    /// Number of syncs that sled requested, including skipped ones.
     pub calls: u64,
-    /// Of these, how many the disk refused.
+    /// Number of syncs that failed.
     pub failures: u64,
     /// Time spent in `fdatasync`, in nanoseconds.
     pub nanos: u64,
 }
 
-/// What the barrier has seen since the process started.
 pub fn counts() -> Counts {
     Counts {
         calls: CALLS.load(Ordering::Relaxed),
@@ -60,17 +60,17 @@ pub fn counts() -> Counts {
     }
 }
 
-/// A user's say in how strict the barrier is; ends when dropped.
+/// Declares, until it is dropped, whether its owner needs sled's flushes to reach the disk.
 #[derive(Debug)]
 pub struct Say(&'static AtomicUsize);
 
 impl Say {
-    /// "What I flush must be on disk": as long as one of these lives, every flush in the process syncs.
+    /// Requires durable flushes. While any strict guard exists, every flush in the process syncs.
     pub fn strict() -> Self {
         Self::new(&STRICT)
     }
 
-    /// "I need no sync": taken at its word only while nobody is strict.
+    /// Allows flushes to skip the sync, but only while no strict guard exists.
     pub fn lax() -> Self {
         Self::new(&LAX)
     }

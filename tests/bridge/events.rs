@@ -1,4 +1,4 @@
-//! What becomes of messages: attributes, qualities of service, retained ones.
+//! Tests how bridged messages become events: attributes, QoS levels and retained messages.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -68,7 +68,7 @@ async fn a_retained_message_is_stored_once_in_5_0() {
     retained("5.0").await;
 }
 
-/// Over restarts, cut connections, and a broker that has forgotten everything but what it retains.
+/// Checks retained messages across restarts, cut connections and a broker that lost its sessions.
 async fn retained(version: &str) {
     let mut broker = Mosquitto::start();
     broker.publish(&["-t", "devices/a/mode", "-m", "auto", "-q", "1", "-r"]);
@@ -91,7 +91,7 @@ async fn retained(version: &str) {
     assert_eq!(gateway.counter("sessions_lost"), 1, "{}", gateway.process.log_tail());
     let events = gateway.events().await;
     let times = events.iter().filter(|e| &e.data[..] == b"auto").count();
-    // Once as retained. Once more if the bridge was back before the publisher: then it was live, and another message.
+    // Once as a retained message, and again as a live one if the bridge reconnected before the publisher.
     println!("version {version}: the retained message is there {times} times");
     assert!((1..=2).contains(&times), "{times}");
     assert!(events.iter().any(|e| &e.data[..] == b"manual"));

@@ -51,7 +51,7 @@ async fn with_qos_2_nothing_comes_twice_while_the_gateway_lives_in_5_0() {
     campaign("qos = 2\nversion = \"5.0\"", 2, false).await;
 }
 
-/// What a gateway has that stops in order is acknowledged, and mosquitto hears it.
+/// On a graceful stop, the gateway's acknowledgments for all stored messages reach mosquitto.
 #[test]
 fn stops_under_load_bring_nothing_twice() {
     let broker = Mosquitto::start();
@@ -70,10 +70,10 @@ fn stops_under_load_bring_nothing_twice() {
     assert_eq!(gateway.stored(), sent);
 }
 
-/// Publishes bursts until told to stop; the number of messages of each device that mosquitto has taken.
+/// Threads that publish bursts until stopped and count each device's accepted messages.
 struct Publishers {
     stop: Arc<AtomicBool>,
-    /// Shared during a burst; whoever restarts mosquitto has it alone.
+    /// Read-locked during a burst; write-locked while mosquitto restarts.
     gate: Arc<RwLock<()>>,
     sent: Arc<AtomicU64>,
     threads: Vec<std::thread::JoinHandle<u64>>,
@@ -111,7 +111,7 @@ impl Publishers {
     }
 }
 
-/// One of the things that happen: nothing of it may cost a message.
+/// A fault that must not lose any message.
 enum Fault {
     Kill,
     Cut,
@@ -154,8 +154,8 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
                 broker.restart();
                 drop(quiet);
             }
-            // mosquitto 2.0.11 sends a message anew that it has had PUBREC for and sent PUBREL for, if the connection is lost while it takes
-            // up the session, before it has sent that PUBREL again (`db__message_reconnect_reset_outgoing`).
+            // mosquitto 2.0.11 republishes a message after PUBREC and PUBREL if the connection drops during session
+            // resumption, before it has resent the PUBREL (`db__message_reconnect_reset_outgoing`).
             Fault::Cut => {
                 let stands = was_connected && gateway.is_connected();
                 if kill || stands {
@@ -174,8 +174,8 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
         std::thread::sleep(Duration::from_millis(100));
     }
     gateway.wait_stored(sent.iter().sum());
-    // Those that came twice count as well, and quiet need not be the end: for each PUBREC mosquitto 2.0.11 walks its list of
-    // messages in flight, and may say nothing for long over a connection that stands. Another one is only faster.
+    // The count includes duplicates, and silence need not mean the end: mosquitto 2.0.11 walks its in-flight list for
+    // each PUBREC and may stall for long on a live connection. Reconnecting only speeds this up.
     loop {
         gateway.wait_connected();
         gateway.wait_quiet();
@@ -196,15 +196,15 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
         "{keys:?}: {published} published, {verdict:?}; {rounds} faults, {kills} of them kills; the last process recognised {recognised} repetitions"
     );
     assert_eq!((verdict.missing, verdict.out_of_order), (0, 0), "seed {}", random.seed());
-    // How many come twice after a kill is up to mosquitto: 2.0.11 sends 20 more for each acknowledgement, whatever is
-    // unacknowledged, and after a restart of its own sends QoS 2 messages again that it had PUBREC for (only the first
-    // 20 come back as what they were).
+    // Duplicates after a kill depend on mosquitto: 2.0.11 sends 20 more messages per acknowledgment, regardless of how
+    // many are unacknowledged. After its own restart it resends QoS 2 messages for which it had a PUBREC (only the
+    // first 20 are restored in their previous state).
     if qos == 2 && !kill {
         assert_eq!(verdict.doubled, 0, "seed {}", random.seed());
     }
 }
 
-/// What was published against what is stored.
+/// Comparison of published and stored messages.
 #[derive(Debug, Default)]
 struct Verdict {
     missing: usize,

@@ -1,4 +1,5 @@
-//! A full outbox: nothing is acknowledged, the other broker keeps what is published, and all of it comes when there is room.
+//! Tests a bridge with a full outbox: nothing is acknowledged, and the remote broker keeps the messages until there is
+//! space.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,9 +9,9 @@ use crate::support::broker::Broker;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::system;
 
-/// More than the outbox takes.
+/// Message count that overfills the outbox.
 const FILLING: u64 = 250;
-/// More than may be unacknowledged.
+/// Message count above the limit of unacknowledged messages.
 const WAITING: u64 = 150;
 const MESSAGE_BYTES: usize = 100 << 10;
 
@@ -20,9 +21,9 @@ fn publish(mosquitto: &Mosquitto, qos: &str, topic: &str, bytes: usize, n: u64) 
     mosquitto.publish(&["-q", qos, "-t", topic, "-f", payload.to_str().unwrap(), "--repeat", &n.to_string()]);
 }
 
-/// Fills an outbox of 16 MiB; the number of messages in it.
+/// Fills an outbox of 16 MiB and returns the number of stored messages.
 fn fill(mosquitto: &Mosquitto, gateway: &Gateway) -> u64 {
-    // Best effort: what there is no room for is given up and counted, and does not keep anything else out.
+    // QoS 0 messages that do not fit are dropped and counted, without blocking others.
     publish(mosquitto, "0", "devices/a/t", MESSAGE_BYTES, FILLING);
     let begun = Instant::now();
     while gateway.stored() + gateway.counter("given_up") < FILLING {
@@ -46,7 +47,7 @@ fn while_the_outbox_is_full_the_other_broker_keeps_the_messages() {
     gateway.wait_connected();
     let full = fill(&mosquitto, &gateway);
     publish(&mosquitto, "1", "devices/a/t", MESSAGE_BYTES, WAITING);
-    // Either the lane is full or the bridge has its share of it: whichever the last messages came to.
+    // Depending on the last messages, either the lane is full or the bridge has used its share.
     let says_why = |why: &str| why.contains("is full") || why.contains("its share of the disk");
     gateway.wait_status("to say that it waits", |b| b["waiting"].as_str().is_some_and(says_why));
     std::thread::sleep(Duration::from_secs(12));
@@ -62,8 +63,8 @@ fn while_the_outbox_is_full_the_other_broker_keeps_the_messages() {
     assert!(gateway.status()["waiting"].is_null());
 }
 
-/// mosquitto with its own limit: beyond 1000 packets that its client does not read it throws away what it sends, QoS 1 and 2 as
-/// well, and takes that for sent.
+/// With its default limit, mosquitto drops outgoing packets beyond 1000 unread ones, even with QoS 1 and 2, and
+/// considers them sent.
 #[test]
 fn what_mosquitto_throws_away_while_the_outbox_is_full_comes_when_there_is_room() {
     let mosquitto = Mosquitto::with("allow_anonymous true\nmax_queued_messages 1000\n");
@@ -74,7 +75,7 @@ fn what_mosquitto_throws_away_while_the_outbox_is_full_comes_when_there_is_room(
     publish(&mosquitto, "1", "devices/a/t", MESSAGE_BYTES, 3);
     gateway.wait_status("to take no more", |b| b["waiting"].is_string() && b["unacknowledged"] == 1);
     publish(&mosquitto, "0", "unstored/a", 10 << 10, 6000);
-    // The first of these it sends at once: up to 20 may be unacknowledged.
+    // mosquitto sends the first 20 immediately, which is its in-flight limit.
     publish(&mosquitto, "1", "devices/a/t", 10, 200);
     gateway.reload("16MiB", "1GiB");
     gateway.wait_stored(full + 3 + 200);

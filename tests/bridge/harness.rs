@@ -1,4 +1,4 @@
-//! A gateway with one bridge, and what lies in its outbox.
+//! Test harness: a gateway with one bridge, and access to its outbox.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,20 +11,20 @@ use crate::support::process::Tidegate;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
-/// Nothing here takes this long unless it never ends.
+/// Timeout that only a hang exceeds.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What mosquitto still has comes within this, unless it is busy with tens of thousands of messages of QoS 2.
+/// Time within which mosquitto delivers queued messages, unless it has tens of thousands with QoS 2.
 pub const QUIET: Duration = Duration::from_secs(3);
 
-/// The gateway.
 pub struct Gateway {
     pub process: Tidegate,
     dir: tempfile::TempDir,
 }
 
 impl Gateway {
-    /// With a bridge named "old" to `url`, with more of its keys, and more sections before it.
+    /// Starts a gateway with a bridge named "old" to `url`. `keys` extends the bridge's table, and `sections` precedes
+    /// it.
     pub fn start(url: &str, keys: &str, sections: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
@@ -36,7 +36,7 @@ impl Gateway {
         Self { process, dir }
     }
 
-    /// Writes `to` for `from` in its configuration, and has it read again.
+    /// Replaces `from` with `to` in the configuration and reloads it.
     pub fn reload(&self, from: &str, to: &str) {
         let file = self.dir.path().join("edge.toml");
         let text = std::fs::read_to_string(&file).unwrap();
@@ -50,7 +50,7 @@ impl Gateway {
         self.process.get("/v1/status").map_or(Value::Null, |mut status| status["bridges"]["old"].take())
     }
 
-    /// Waits until the bridge's status is as wanted.
+    /// Waits until the bridge's status satisfies `done`.
     pub fn wait_status(&mut self, what: &str, done: impl Fn(&Value) -> bool) {
         self.process.wait_for(what, PATIENCE, |process| {
             process.get("/v1/status").is_some_and(|status| done(&status["bridges"]["old"]))
@@ -71,7 +71,7 @@ impl Gateway {
         status["lanes"].as_array().map_or(0, |lanes| lanes.iter().filter_map(|l| l["last_seq"].as_u64()).sum())
     }
 
-    /// Waits until at least `n` events are on disk and everything that was taken is acknowledged.
+    /// Waits until at least `n` events are on disk and all received messages are acknowledged.
     pub fn wait_stored(&mut self, n: u64) {
         let what = format!("to have {n} events");
         self.process.wait_for(&what, PATIENCE, |process| {
@@ -82,7 +82,7 @@ impl Gateway {
         });
     }
 
-    /// Waits until nothing has come for [`QUIET`].
+    /// Waits until no event has arrived for [`QUIET`].
     pub fn wait_quiet(&mut self) {
         let (mut last, mut since) = (self.stored(), Instant::now());
         while since.elapsed() < QUIET {
@@ -104,14 +104,14 @@ impl Gateway {
         events_in(&self.data_dir(), "telemetry").await
     }
 
-    /// A counter of the metrics page.
+    /// Returns the bridge counter `name` from the metrics page.
     pub fn counter(&self, name: &str) -> u64 {
         let text = self.process.metrics();
         let start = format!("tidegate_bridge_{name}_total{{bridge=\"old\"}} ");
         text.lines().find_map(|line| line.strip_prefix(&start)).map_or(0, |value| value.parse().unwrap())
     }
 
-    /// Waits until the bridge has counted more of these than `before`.
+    /// Waits until the bridge counter `name` exceeds `before`.
     pub fn wait_counter(&self, name: &str, before: u64) {
         let begun = Instant::now();
         while self.counter(name) <= before {

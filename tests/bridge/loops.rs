@@ -1,4 +1,4 @@
-//! A mosquitto that is bridged to us and that we bridge from, with `local = true`: messages do not go round.
+//! Tests that messages do not loop when mosquitto and a gateway with `local = true` bridge to each other.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::harness::{Gateway, PATIENCE};
 use crate::support::mosquitto::Mosquitto;
 use crate::support::ports::free_port;
 
-/// Both ways with everything. What comes twice comes by both bridges, and that is all of it.
+/// Bridges all topics in both directions. A message may arrive once per bridge, but no more.
 fn both_ways(theirs: &str, ours: &str) -> Gateway {
     // Another address than that of HTTP, which may be given the same port.
     let port = free_port();
@@ -28,14 +28,14 @@ fn both_ways(theirs: &str, ours: &str) -> Gateway {
     gateway
 }
 
-/// It says that it is a bridge, by a bit that 3.1.1 does not know.
+/// mosquitto identifies itself as a bridge with a bit that is not part of MQTT 3.1.1.
 #[test]
 fn nothing_goes_round_in_3_1_1() {
     let gateway = both_ways("mqttv311", "3.1.1");
     assert_eq!(gateway.counter("looped"), 0);
 }
 
-/// It does not say so, and passes on user properties.
+/// With MQTT 5.0, mosquitto does not identify itself as a bridge, but forwards user properties.
 #[test]
 fn nothing_goes_round_in_5_0() {
     let gateway = both_ways("mqttv50", "5.0");

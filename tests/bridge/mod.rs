@@ -1,5 +1,5 @@
-//! Bridges against a real mosquitto: what it was given arrives, whatever is killed or cut; what is wrong is said, and
-//! mended without a restart.
+//! Tests bridges against a real mosquitto: messages survive kills and cuts, and problems are reported and fixable
+//! without a restart.
 
 mod events;
 mod faults;

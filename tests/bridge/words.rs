@@ -1,4 +1,4 @@
-//! What is wrong is on the status page, with the way out, and its correction is found without a restart.
+//! Tests that the status page shows bridge errors with a remedy, and that fixes apply without a restart.
 
 use std::path::Path;
 use std::process::Command;
@@ -30,7 +30,7 @@ fn wrong_password(version: &str) {
     std::fs::write(&file, "wrong\n").unwrap();
     let keys = format!("user_name = \"tide\"\npassword_file = {file:?}\nversion = \"{version}\"");
     let mut gateway = Gateway::start(&broker.url(), &keys, "");
-    last_error(&mut gateway, &["refuses us", "NotAuthorized", "bridge.password_file"]);
+    last_error(&mut gateway, &["rejected the connection", "NotAuthorized", "bridge.password_file"]);
     std::fs::remove_file(&file).unwrap();
     last_error(&mut gateway, &["bridge.password_file", "No such file"]);
     std::fs::write(&file, "right\n").unwrap();
@@ -70,7 +70,7 @@ fn wrong_authority(version: &str) {
     let keys =
         format!("ca_file = {ca:?}\ncertificate_file = {certificate:?}\nkey_file = {key:?}\nversion = \"{version}\"");
     let mut gateway = Gateway::start(&format!("mqtts://localhost:{}", broker.port()), &keys, "");
-    last_error(&mut gateway, &["TLS with mqtts://localhost", "certificate", "bridge.ca_file"]);
+    last_error(&mut gateway, &["TLS handshake with mqtts://localhost", "certificate", "bridge.ca_file"]);
     std::fs::write(&ca, "nothing").unwrap();
     last_error(&mut gateway, &["trusted.pem", "BEGIN CERTIFICATE"]);
     std::fs::copy(authority.unwrap(), &ca).unwrap();
@@ -100,7 +100,7 @@ fn a_host_without_an_address_is_named() {
 #[test]
 fn a_broker_that_comes_later_is_found() {
     let mut gateway = Gateway::start(&format!("mqtt://127.0.0.1:{}", free_port()), "", "");
-    last_error(&mut gateway, &["cannot connect", "refused", "check that the broker runs"]);
+    last_error(&mut gateway, &["cannot connect", "refused", "check that the broker is running"]);
     let mut broker = Mosquitto::start();
     let mut gateway = Gateway::start(&broker.url(), "", "");
     gateway.wait_connected();
@@ -126,8 +126,8 @@ fn a_broker_that_hangs_is_left_and_found_again() {
     let mut gateway = Gateway::start(&broker.url(), "keep_alive = \"5s\"", "");
     gateway.wait_connected();
     broker.freeze(true);
-    last_error(&mut gateway, &["has said nothing for 1"]);
-    last_error(&mut gateway, &["no answer within 10 s"]);
+    last_error(&mut gateway, &["received nothing from the MQTT broker", " for 1"]);
+    last_error(&mut gateway, &["timed out after 10 s"]);
     broker.freeze(false);
     gateway.wait_connected();
     broker.publish(&["-t", "a", "-m", "1", "-q", "1"]);

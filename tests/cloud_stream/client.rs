@@ -1,4 +1,4 @@
-//! A listener by WebSocket that is hardly more than a socket, so that a hundred thousand of them fit into a test.
+//! A minimal WebSocket subscriber, light enough to run 100,000 of them in one test.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -6,19 +6,19 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 
-/// Connections from one address: a third of the ports that there are for it.
+/// Connections per source address: a third of its ephemeral ports.
 const PER_ADDRESS: usize = 10_000;
 
-/// Bytes that the kernel keeps for a listener: one that does not read is behind soon.
+/// Kernel receive buffer, kept small so that a stalled subscriber falls behind quickly.
 const RECEIVE_BYTES: u32 = 4 << 10;
 
-/// Read at once: a message of a test.
+/// Read buffer size; fits one test message.
 const READ_BYTES: usize = 512;
 
 pub struct Listener(BufReader<TcpStream>);
 
 impl Listener {
-    /// Listens from when this returns; `number` decides from which loopback address.
+    /// Returns once the subscription is active. `number` selects the loopback source address.
     pub async fn connect(cloud: SocketAddr, path: &str, number: usize) -> Self {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(RECEIVE_BYTES).unwrap();
@@ -41,7 +41,7 @@ impl Listener {
         listener
     }
 
-    /// The next message; `None`: the server closed, or broke off.
+    /// Returns the next message, or `None` if the connection is closed.
     pub async fn next(&mut self) -> Option<Value> {
         let stream = &mut self.0;
         let (first, short) = (stream.read_u8().await.ok()?, stream.read_u8().await.ok()?);
@@ -55,7 +55,7 @@ impl Listener {
         (first == 0x81).then(|| serde_json::from_slice(&payload).unwrap())
     }
 
-    /// The next event, whatever is said in between.
+    /// Returns the next event, skipping control messages.
     pub async fn event(&mut self) -> Value {
         loop {
             let message = self.next().await.expect("the server closed");

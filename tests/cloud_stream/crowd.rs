@@ -1,7 +1,7 @@
-//! Thousands of listeners on one process: what each costs, and how long it takes until all have heard an event.
+//! Measures memory per subscriber and fan-out time with thousands of subscribers on one process.
 //!
-//! `TIDEGATE_TEST_LISTENERS=100000` needs 101,000 open files (`ulimit -n`) for this process and for the cloud's, and is told with
-//! `--nocapture`; docs/stream.md has the whole command. An emulated machine needs more time than is given here
+//! `TIDEGATE_TEST_LISTENERS=100000` needs 101,000 open files (`ulimit -n`) in both this process and the cloud. Use
+//! `--nocapture` to see the results; docs/stream.md has the full command. An emulated machine needs a longer timeout
 //! (`TIDEGATE_TEST_HEARD_WITHIN_S`).
 
 use std::time::{Duration, Instant};
@@ -13,13 +13,13 @@ use super::live::{site, stream_of};
 use crate::support::broker::Broker;
 use crate::support::setting;
 
-/// New connections at once: more would only wait in the kernel's queue.
+/// Concurrent connection attempts; more would only wait in the kernel's queue.
 const CONNECTING_MAX: usize = 64;
 
-/// What a connection may take of the process' memory.
+/// Memory limit per connection.
 const EACH_BYTES_MAX: u64 = 12 << 10;
 
-/// Events that all of them hear.
+/// Number of events that every subscriber receives.
 const EVENTS: u64 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -29,7 +29,7 @@ async fn thousands_listen_to_one_process() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, mut gateway) = site(&broker, "crowd", dir.path(), "").await;
     let address = cloud.address();
-    // What the first of them costs once.
+    // Exclude the one-time cost of the first subscriber.
     let mut listeners = vec![Listener::connect(address, "/v1/stream", 0).await];
     let alone = cloud.own_bytes();
     let begun = Instant::now();

@@ -1,4 +1,4 @@
-//! Listeners hear what they asked for, go on where they were, and hold up nobody.
+//! Tests that subscribers receive matching events, can resume, and do not block others.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ async fn a_listener_hears_what_it_asked_for_and_goes_on_where_it_was() {
     let (cloud, mut gateway) = site(&broker, "live", dir.path(), "").await;
     let address = cloud.address();
 
-    // Somebody else's client.
+    // Use a third-party WebSocket client.
     let url = |query: &str| format!("ws://{address}/v1/stream?{query}");
     let connect =
         async |request| tokio_tungstenite::client_async(request, TcpStream::connect(address).await.unwrap()).await;
@@ -71,7 +71,7 @@ async fn a_listener_hears_what_it_asked_for_and_goes_on_where_it_was() {
     seqs.sort_unstable();
     assert_eq!(seqs, (1..9).collect::<Vec<_>>());
 
-    // A browser would let any page do this.
+    // Browsers allow cross-origin WebSockets, so the server must check the origin.
     let mut request = url("").into_client_request().unwrap();
     request.headers_mut().insert("origin", "http://evil.example".parse().unwrap());
     assert!(connect(request).await.unwrap_err().to_string().contains("403"));

@@ -1,4 +1,5 @@
-//! Two cloud processes that store in files: one at a time has a lane, and listeners of both hear its events.
+//! Tests two cloud processes with a file sink: only one owns a lane at a time, but subscribers of both receive its
+//! events.
 
 use std::time::Duration;
 
@@ -17,11 +18,11 @@ async fn who_waits_for_the_directory_shows_live_events_and_goes_on_where_the_oth
     let mut other = Cloud::start_at(&service, "pair", &["telemetry"], &second, &files_in(&cloud.events));
     other.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["standby"] == true);
     let mut listener = Listener::connect(other.address(), "/v1/stream?node=oven", 0).await;
-    // It begins to read when it is listened to: from then on, not from the event before.
+    // The standby only starts reading once it has a subscriber, and skips earlier events.
     let mut sent = 0;
     for seq in 1.. {
         send(&mut gateway, seq..seq + 1).await;
-        sent = seq; // what is heard may be an event before that
+        sent = seq; // the received event may be an earlier one
         if tokio::time::timeout(Duration::from_millis(300), listener.event()).await.is_ok() {
             break;
         }
@@ -31,7 +32,7 @@ async fn who_waits_for_the_directory_shows_live_events_and_goes_on_where_the_oth
     send(&mut gateway, sent + 1..300).await;
     cloud.wait_delivered(2 * 299);
     other.wait_delivered(2 * 299);
-    // What is stored and not yet acknowledged would rightly come once more.
+    // Stored but unacknowledged events would legitimately be redelivered.
     let waiting = || broker.backlog("pair/telemetry/telemetry", "tidegate-cloud");
     eventually("all is acknowledged", Duration::from_secs(20), waiting, |entries| *entries == 0).await;
 

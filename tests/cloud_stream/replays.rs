@@ -1,4 +1,4 @@
-//! What Pulsar still holds, once more: exactly the part that was asked for, and nothing is left behind by it.
+//! Tests that a replay reads exactly the requested range from Pulsar and leaves nothing behind.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,13 +24,13 @@ fn lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {text}"))).collect()
 }
 
-/// In an order of their own: partitions are read one after the other.
+/// Sorts events, because a replay reads one partition after another.
 fn sorted(mut events: Vec<Value>) -> Vec<Value> {
     events.sort_by_key(|event| (event["node"].to_string(), event["seq"].as_u64()));
     events
 }
 
-/// Sends events, and gives a time that lies after all of them.
+/// Sends events and returns a time after all of them.
 async fn send(gateway: &mut Gateway, seqs: std::ops::Range<u64>) -> String {
     for seq in seqs {
         for node in ["press-7", "oven"] {
@@ -64,7 +64,7 @@ async fn a_replay_has_exactly_what_was_stored_in_its_time() {
         Some("1 of 1198 events")
     );
 
-    // Elsewhere they are what they were, and say where they come from.
+    // Copies in another topic are unchanged and name their origin.
     broker.create_namespace("again/replays");
     broker.create_partitioned_topic("again/replays/copies", 3);
     let (code, text) = replay(&cloud, &["copy", "--node", "oven", "--to", &from, "--into", "again/replays/copies"]);
@@ -82,7 +82,7 @@ async fn a_replay_has_exactly_what_was_stored_in_its_time() {
     nothing_is_left(&broker);
 }
 
-/// Only the cloud's own subscription is on the topic.
+/// Asserts that the topic has only the cloud's own subscription.
 fn nothing_is_left(broker: &Broker) {
     let stats = broker.admin("GET", "persistent/again/telemetry/telemetry/partitioned-stats", "");
     let stats: Value = serde_json::from_str(&stats).unwrap();
@@ -124,7 +124,7 @@ async fn a_replay_waits_goes_on_and_ends_when_it_is_told() {
     }
     order("DELETE", &path, Value::Null);
 
-    // The short form, which has the whole topic.
+    // The short form, which replays the whole topic.
     let (status, begun) = order("POST", "/trigger/consume?topic=telemetry&partition=1", json!({}));
     assert_eq!((status, &begun["target"]), (202, &"count".into()), "{begun}");
     let (first, second) = (path, format!("/v1/replays/{}", begun["id"].as_str().unwrap()));
@@ -152,7 +152,7 @@ async fn a_copy_goes_on_when_its_target_moves() {
     let ended = cloud.wait_for(&path, |copy| copy["state"] != "running");
     assert_eq!((&ended["state"], &ended["events"]), (&"done".into(), &998.into()), "{ended}");
     let copies = lines(&replay(&cloud, &["read", "--topic", "moves/replays/copies"]).1);
-    // What was under way may be there twice.
+    // Events that were in flight may be duplicated.
     let mut events: Vec<_> = copies.iter().map(|copy| (copy["node"].to_string(), copy["seq"].as_u64())).collect();
     events.sort();
     events.dedup();

@@ -1,4 +1,4 @@
-//! A real browser without a window: Chromium, by its driver's WebDriver interface (W3C), which is JSON over HTTP.
+//! Drives headless Chromium through the W3C WebDriver interface (JSON over HTTP).
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,22 +12,22 @@ use tempfile::TempDir;
 
 use crate::support::ports::free_port;
 
-/// More than any page takes on a machine that is shared.
+/// Page timeout, generous enough for a shared machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How often a page is looked at.
+/// Polling interval for page content.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// A browser with an empty profile; gone when dropped.
+/// A browser with an empty profile, closed when dropped.
 pub struct Browser {
     driver: Child,
-    /// Of the driver, then with the session.
+    /// The driver's URL, with the session path appended once there is a session.
     url: String,
     _profile: TempDir,
 }
 
 impl Browser {
-    /// A browser for which `name` leads to this machine, as if its owner had made it so.
+    /// Starts a browser that resolves `name` to this machine, as in DNS rebinding.
     pub fn start(name: &str) -> Self {
         let port = free_port();
         let driver = Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn();
@@ -45,7 +45,7 @@ impl Browser {
             "--disable-gpu".to_owned(),
             "--disable-quic".to_owned(),
             "--no-first-run".to_owned(),
-            // It would look for updates and for its maker's hosts.
+            // Prevent update checks and requests to the vendor's hosts.
             "--disable-background-networking".to_owned(),
             "--disable-component-update".to_owned(),
             "--disable-sync".to_owned(),
@@ -54,7 +54,7 @@ impl Browser {
             format!("--host-resolver-rules=MAP {name} 127.0.0.1"),
         ];
         if rustix::process::geteuid().is_root() {
-            // It does not start as root otherwise; whoever else runs this keeps the sandbox.
+            // Chromium does not start as root with its sandbox; other users keep it.
             arguments.push("--no-sandbox".to_owned());
         }
         let wanted = json!({ "browserName": "chrome", "goog:chromeOptions": { "args": arguments } });
@@ -74,18 +74,17 @@ impl Browser {
         value["value"].clone()
     }
 
-    /// Opens a page.
     pub fn open(&self, url: &str) {
         self.call("POST", "/url", &json!({ "url": url }));
     }
 
-    /// What `script` returns in the page; a promise is waited for.
+    /// Runs `script` in the page and returns its result, awaiting a promise.
     pub fn run(&self, script: &str) -> Value {
         self.call("POST", "/execute/sync", &json!({ "script": script, "args": [] }))
     }
 
-    /// The text of the first element that `selector` finds, as a reader sees it who has just come back to the page: it asks
-    /// anew then, and the test need not wait for its next turn.
+    /// Returns the text of the first element that matches `selector`. Fires `visibilitychange` first, so that the page
+    /// refreshes without waiting for its timer.
     pub fn text(&self, selector: &str) -> String {
         let text = self.run(&format!(
             "document.dispatchEvent(new Event('visibilitychange')); return document.querySelector({selector:?})?.innerText ?? ''"
@@ -93,7 +92,7 @@ impl Browser {
         text.as_str().unwrap().to_owned()
     }
 
-    /// Waits until the text of `selector` is as wanted, and gives it.
+    /// Waits until the text of `selector` satisfies `wanted`, and returns it.
     pub fn wait(&self, selector: &str, wanted: impl Fn(&str) -> bool) -> String {
         let begun = Instant::now();
         loop {
@@ -109,14 +108,14 @@ impl Browser {
         }
     }
 
-    /// Clicks as a person does: the element must be there, visible and not covered.
+    /// Clicks an element, which must be visible and not covered.
     pub fn click(&self, selector: &str) {
         let found = self.call("POST", "/element", &json!({ "using": "css selector", "value": selector }));
         let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
         self.call("POST", &format!("/element/{id}/click"), &json!({}));
     }
 
-    /// Keeps a picture of what is seen, where test output is.
+    /// Saves a screenshot in the test output directory.
     pub fn picture(&self, name: &str) -> PathBuf {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.png"));
         let picture = self.call("GET", "/screenshot", &Value::Null);
@@ -128,7 +127,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // Ends the browser; without it, it would outlive its driver.
+        // Close the browser first, or it would outlive its driver.
         let _ = ureq::delete(&self.url).call();
         let _ = self.driver.kill();
         let _ = self.driver.wait();

@@ -1,5 +1,7 @@
-//! The pages for people, in a real browser: a gateway's status page and the cloud's console show what is so, also when the
-//! broker and the gateway are gone; what devices send stays text; and no page of somebody else's gives orders.
+//! Tests the gateway's status page and the cloud's console in a real browser.
+//!
+//! The pages show the true state even with the broker or gateway down, escape device input, and reject cross-site
+//! requests.
 
 mod browser;
 mod site;
@@ -11,10 +13,10 @@ use browser::Browser;
 use serde_json::json;
 use site::Site;
 
-/// What a device may call itself. If it ever became markup, the page would have another title.
+/// A device name that changes the page title if it is ever rendered as markup.
 const EVIL: &str = "<img src=x onerror=\"document.title='pwned'\">";
 
-/// A name that leads to this machine because somebody else wants it to.
+/// An attacker's host name that resolves to this machine.
 const REBOUND: &str = "evil.example";
 
 #[test]
@@ -28,7 +30,7 @@ fn the_pages_show_what_is_so_and_obey_nobody_elses() {
     what_is_gone_is_told(site, &browser);
 }
 
-/// Nothing that came from outside has become a part of the page.
+/// Asserts that no external input was rendered as markup.
 fn stays_text(browser: &Browser) {
     assert_eq!(browser.run("return document.querySelectorAll('img, body script').length"), 0);
     assert!(!browser.run("return document.title").as_str().unwrap().contains("pwned"));
@@ -39,7 +41,7 @@ fn the_gateway_is_shown(site: &Site, browser: &Browser) {
     site.post(EVIL, 1);
     browser.open(&site.edge.url());
     browser.wait("h1", |text| text.starts_with("press-7"));
-    browser.wait("#numbers", |text| text.contains("connected") && text.contains("all delivered"));
+    browser.wait("#numbers", |text| text.contains("connected") && !text.contains("disconnected") && text.contains("all delivered"));
     let devices = browser.wait("#devices", |text| text.contains(EVIL));
     assert!(devices.contains("press-1"), "{devices}");
     stays_text(browser);
@@ -51,11 +53,11 @@ fn the_gateway_is_shown(site: &Site, browser: &Browser) {
 
 fn the_fleet_is_shown(site: &Site, browser: &Browser) {
     browser.open(&site.cloud.url());
-    let row = browser.wait("#nodes tbody", |text| text.contains("press-7") && text.contains("present"));
+    let row = browser.wait("#nodes tbody", |text| text.contains("press-7") && text.contains("online"));
     assert!(row.contains("plant-7"), "{row}");
-    // A search that fits nothing says so, and is kept in the address.
+    // A search without matches shows a notice and is kept in the URL.
     browser.run("const name = document.querySelector('[name=name]'); name.value = 'x'; name.dispatchEvent(new Event('input', {bubbles: true}))");
-    browser.wait("#nodes", |text| text.contains("No gateway is like that."));
+    browser.wait("#nodes", |text| text.contains("No gateways match the filter."));
     assert!(browser.run("return location.hash").as_str().unwrap().ends_with("?name=x"));
 
     browser.open(&format!("{}/#/audit", site.cloud.url()));
@@ -79,7 +81,7 @@ fn a_rollout_obeys_its_buttons(site: &Site, browser: &Browser) {
     site.draft("push-1");
     browser.open(&format!("{}/#/rollouts/push-1", site.cloud.url()));
     browser.wait("#progress", |text| text.starts_with("not started"));
-    // To be on this machine is not enough.
+    // Local access still needs the token.
     browser.wait("#acts", |text| text.contains("local.token"));
     browser.click("#token");
     browser.run(&format!("document.querySelector('#token-text').value = '{}'", site.cloud.token()));
@@ -99,7 +101,7 @@ fn a_rollout_obeys_its_buttons(site: &Site, browser: &Browser) {
     assert_eq!(history["lines"][0]["reason"], "a test", "{history:#}");
 }
 
-/// From a page of another site, and from one whose name was made to lead here.
+/// Sends requests from a cross-site page and from a DNS-rebound one.
 fn no_other_page_gives_orders(site: &Site, browser: &Browser) {
     let (edge, cloud) = (site.edge.url(), site.cloud.url());
     let orders = json!([
@@ -137,7 +139,7 @@ fn no_other_page_gives_orders(site: &Site, browser: &Browser) {
     assert_eq!(site.edge.get("/v1/status").unwrap()["commands"]["waiting"], 0);
 }
 
-/// The address of a page that has nothing to do with Tidegate.
+/// Serves an unrelated page and returns its URL.
 fn other_site() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -157,14 +159,14 @@ fn other_site() -> String {
 fn what_is_gone_is_told(mut site: Site, browser: &Browser) {
     site.broker.kill9();
     browser.open(&site.edge.url());
-    browser.wait("#troubles", |text| text.contains("No link to Pulsar for telemetry"));
+    browser.wait("#troubles", |text| text.contains("No connection to Pulsar for telemetry"));
     site.post("press-1", 2);
-    browser.wait("#numbers", |text| text.contains("no link") && text.contains("Waiting\n2\n"));
+    browser.wait("#numbers", |text| text.contains("disconnected") && text.contains("Waiting\n2\n"));
     browser.picture("console-edge-no-broker");
     site.edge.kill9();
-    browser.wait("#troubles", |text| text.contains("The gateway does not answer"));
-    let fresh = browser.wait("#fresh", |text| text.contains("old: as of"));
-    assert!(fresh.contains("no answer"), "{fresh}");
+    browser.wait("#troubles", |text| text.contains("The gateway is not responding"));
+    let fresh = browser.wait("#fresh", |text| text.contains("stale: last updated"));
+    assert!(fresh.contains("no response"), "{fresh}");
     browser.open(&site.cloud.url());
-    browser.wait("#troubles", |text| text.contains("Trouble with lane telemetry"));
+    browser.wait("#troubles", |text| text.contains("Problem with lane telemetry"));
 }

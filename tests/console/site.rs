@@ -1,4 +1,4 @@
-//! A broker, a cloud process and a gateway that it knows.
+//! Test setup with a broker, a cloud process and one gateway.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::support::provision::{config_for, provision};
 
 const TENANT: &str = "console";
 
-/// More than a start takes on a machine that is shared.
+/// Startup timeout, generous enough for a shared machine.
 const START_MAX: Duration = Duration::from_secs(60);
 
 pub struct Site {
@@ -37,7 +37,7 @@ impl Site {
         let cloud = format!(
             "[pulsar]\nservice = \"{service}\"\ntenant = \"{TENANT}\"\n\n[[lane]]\nname = \"telemetry\"\n\n\
              [[sink]]\nkind = \"files\"\ndir = {:?}\ncommit_after = \"50ms\"\n\n\
-             [control]\ncontroller_key = {controller:?}\nartefact_keys = [\"{}\"]\n",
+             [control]\ncontroller_key = {controller:?}\nartifact_keys = [\"{}\"]\n",
             dir.path().join("events"),
             keys.artefact.public(),
         );
@@ -53,7 +53,7 @@ impl Site {
         Self { edge, cloud, broker, _dir: dir }
     }
 
-    /// `n` events of `device`, on disk when this returns.
+    /// Posts `n` events for `device` and returns once they are on disk.
     pub fn post(&self, device: &str, n: usize) {
         for i in 0..n {
             let event = json!({
@@ -67,7 +67,7 @@ impl Site {
         }
     }
 
-    /// A roll-out to the gateway that nobody has started.
+    /// Creates a rollout to the gateway without starting it.
     pub fn draft(&self, id: &str) {
         let text = "[http]\nmax_batch = 5\n[document]\nversion = 1\n";
         let document = Envelope::new(Kind::Config, text.as_bytes().to_vec()).signed_by(&key(2)).encode();

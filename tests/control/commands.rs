@@ -1,4 +1,4 @@
-//! `tidegate config push|history|rollback`, `rollout`, `nodes`: what operators type, what they are told, and exit codes.
+//! Tests the output and exit codes of `tidegate config push|history|rollback`, `rollout` and `nodes`.
 
 use tidegate_cloud::control::wire::{Cluster, Heard, follow};
 use tidegate_common::sys::tasks::Tasks;
@@ -26,7 +26,7 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
     let path = |name: &str, text: &str| site.file(name, text).display().to_string();
     let good = path("good.toml", "[http]\nmax_batch = 5\n");
 
-    // Everything that can be wrong before anything is sent.
+    // Errors that are caught before anything is sent.
     told(&site.cli(0, &["config", "push", &good, "--all"]), 64, &["is not signed", "--sign"]);
     let wrong = path("wrong.toml", "[http]\nmax_bach = 5\n");
     told(&site.cli(0, &["config", "push", &wrong, "--sign", &key, "--all"]), 64, &["max_bach", "max_batch"]);
@@ -34,7 +34,7 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
     told(
         &site.cli(0, &["config", "push", &good, "--sign", &root, "--all"]),
         64,
-        &["wrong-role", "control.artefact_keys"],
+        &["wrong-role", "control.artifact_keys"],
     );
 
     let push =
@@ -51,7 +51,7 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
     let nodes = site.cli(0, &["nodes", "--group", "plant-7"]);
     told(&nodes, 0, &["press-1", "version 2", "ok"]);
     assert_eq!(nodes.1.lines().filter(|line| line.ends_with("ok")).count(), 3, "{}", nodes.1);
-    told(&site.cli(0, &["nodes", "press-9"]), 64, &["press-9", "never heard"]);
+    told(&site.cli(0, &["nodes", "press-9"]), 64, &["press-9", "never reported"]);
 
     let done = site.cli(0, &["config", "history"]);
     told(&done, 0, &["first", "created version 1", "aborted", "(unverified)", "controller"]);
@@ -59,26 +59,26 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
     told(&done, 0, &["failure", "not-connected", "version 3", "success"]);
 
     let done = site.cli(0, &["config", "rollback", "--node", "press-3", "--wait"]);
-    told(&done, 0, &["press-3: back to version 1", "completed: 1 of 1"]);
+    told(&done, 0, &["press-3: rolling back to version 1", "completed: 1 of 1"]);
     assert_eq!((site.fleet.running(Some(1)), site.fleet.running(Some(2))), (2, 1));
-    let done = site.cli(0, &["config", "rollback", "--all", "--to", "own", "--wait"]);
-    told(&done, 0, &["own file, completed: 3 of 3"]);
+    let done = site.cli(0, &["config", "rollback", "--all", "--to", "local", "--wait"]);
+    told(&done, 0, &["local, completed: 3 of 3"]);
     assert_eq!(site.fleet.running(None), 3);
     told(&site.cli(0, &["config", "rollback", "--all", "--to", "99"]), 64, &["no such document"]);
 
     let held = site.cli(
         0,
-        &["config", "push", &good, "--sign", &key, "--version", "1", "--group", "plant-7", "--approve", "--id", "slow"],
+        &["config", "push", &good, "--sign", &key, "--version", "1", "--group", "plant-7", "--require-approval", "--id", "slow"],
     );
     told(&held, 0, &["slow", "running"]);
-    told(&site.cli(0, &["config", "rollback", "--node", "press-1"]), 64, &["in roll-out slow", "rollout abort slow"]);
+    told(&site.cli(0, &["config", "rollback", "--node", "press-1"]), 64, &["in the unfinished rollout slow", "rollout abort slow"]);
     told(&site.cli(0, &["rollout", "list"]), 0, &["slow", "running", "completed"]);
     told(&site.cli(0, &["rollout", "pause", "slow", "--reason", "lunch"]), 0, &["paused: lunch"]);
     told(&site.cli(0, &["rollout", "show", "slow", "--wait"]), 1, &["paused: lunch"]);
     told(&site.cli(0, &["rollout", "resume", "slow"]), 0, &["running"]);
     told(&site.cli(0, &["rollout", "approve", "slow"]), 0, &["slow"]);
-    told(&site.cli(0, &["rollout", "abort", "slow"]), 0, &["all are put back"]);
-    told(&site.cli(0, &["rollout", "show", "slower"]), 64, &["no roll-out"]);
+    told(&site.cli(0, &["rollout", "abort", "slow"]), 0, &["all are reverted"]);
+    told(&site.cli(0, &["rollout", "show", "slower"]), 64, &["no rollout"]);
     let nobody = crate::support::process::run(
         std::path::Path::new(env!("CARGO_BIN_EXE_tidegate")),
         &["nodes", "--cloud", "http://127.0.0.1:1"],
@@ -137,21 +137,21 @@ async fn with_an_operators_file_the_token_says_who_it_was() {
     told(&site.cli(0, &push), 64, &["needs a token", "--token-file"]);
     let token = token.display().to_string();
     let with_token = [&push[..], &["--token-file", &token]].concat();
-    told(&site.cli(0, &with_token), 0, &["one", "never heard"]);
+    told(&site.cli(0, &with_token), 0, &["one", "never reported"]);
     told(&site.cli(0, &with_token), 0, &["one"]);
     let done = site.cli(0, &["config", "history"]);
     told(&done, 0, &["anna"]);
     assert!(!done.1.contains("unverified"), "{}", done.1);
-    let orders = site.cli(0, &["orders"]);
-    told(&orders, 0, &["anna", "POST /v1/rollouts", "roll-out one", "POST /v1/documents"]);
-    // Who may only look gives none, and is not written down as if.
+    let orders = site.cli(0, &["operator-log"]);
+    told(&orders, 0, &["anna", "POST /v1/rollouts", "rollout one", "POST /v1/documents"]);
+    // A viewer's change is denied and does not appear in the operator log.
     let (viewer, hash) = (dir.path().join("viewer"), super::site::sha256("ben-s3cret"));
     std::fs::write(&viewer, "ben-s3cret").unwrap();
     std::fs::write(&operators, format!("ben = {{ role = \"viewer\", token = \"{hash}\" }}\n")).unwrap();
     let viewer = viewer.display().to_string();
     told(&site.cli(0, &["rollout", "abort", "one", "--token-file", &viewer]), 64, &["403", "viewer", "operator"]);
-    assert_eq!(site.cli(0, &["orders"]), orders);
-    // Whoever is taken out of the file gives no more orders.
+    assert_eq!(site.cli(0, &["operator-log"]), orders);
+    // An operator removed from the file loses access.
     std::fs::write(&operators, "").unwrap();
     let abort = ["rollout", "abort", "one", "--token-file", &token];
     told(&site.cli(0, &abort), 64, &["401"]);

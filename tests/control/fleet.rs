@@ -1,4 +1,4 @@
-//! Gateways, as far as the cloud sees them: each reads its inbox, judges it with the real code, and says what came of it.
+//! Simulated gateways that read their inbox, verify it with the production code and report the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -12,24 +12,24 @@ use tidegate_fleet::report::{NodeReport, Outcome, Running, What};
 use tidegate_pulsar::names;
 use tokio::sync::mpsc;
 
-/// A document with this in it is one that no gateway can keep.
+/// A setting that makes every simulated gateway reject its document.
 pub const BAD: &str = "max_batch = 666";
 
-/// How often a gateway says that it is there.
+/// Interval between a gateway's presence reports.
 const PRESENT_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default)]
 pub struct Gateway {
     pub online: bool,
-    /// It has nobody's keys.
+    /// Whether the gateway trusts none of the cloud's keys.
     pub distrusts: bool,
     pub groups: Vec<String>,
     pub accepted: Accepted,
     pub committed: Running0,
-    /// Every number that it decided, with what it brought.
+    /// Every decided assignment number, with its document version and outcome.
     pub decided: Vec<(u64, Option<u64>, &'static str)>,
     pub refused: Vec<String>,
-    /// What came while it was away: only the newest counts.
+    /// The newest message that arrived while the gateway was offline.
     waiting: Option<Vec<u8>>,
 }
 
@@ -48,12 +48,12 @@ pub struct Fleet {
     tenant: String,
     gateways: Arc<Mutex<BTreeMap<String, Gateway>>>,
     reports: mpsc::UnboundedSender<NodeReport>,
-    /// Disks that were replaced: gateways that speak with another key than at first.
+    /// Gateways whose disk was replaced, and which therefore sign with a new key.
     replaced: Arc<Mutex<BTreeSet<String>>>,
     cluster: Cluster,
 }
 
-/// The key of a gateway, or of the one whose disk was replaced.
+/// Returns a gateway's signing key, before or after a disk replacement.
 pub fn key_of(node: &str, is_replaced: bool) -> SecretKey {
     SecretKey::from_seed(&Digest::of(format!("{node} {is_replaced}").as_bytes()).bytes()).unwrap()
 }
@@ -72,7 +72,7 @@ impl Fleet {
                 let is_replaced = of.lock().unwrap().contains(&report.node);
                 let payload = report.message(Some(&key_of(&report.node, is_replaced)));
                 let message = Outgoing { key: report.node, properties: Vec::new(), payload: payload.into() };
-                // A gateway repeats it until it has the receipt.
+                // Like a real gateway, retry until there is a receipt.
                 while writer.write(message.clone()).await.is_err() {
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
@@ -82,7 +82,7 @@ impl Fleet {
         Self { tasks, trust, tenant: tenant.to_owned(), gateways, reports, replaced, cluster: cluster.clone() }
     }
 
-    /// Gateways of this group appear.
+    /// Adds gateways in `group`.
     pub fn install(&self, names: impl IntoIterator<Item = String>, group: &str) {
         for name in names {
             let gateway = Gateway { online: true, groups: vec![group.to_owned()], ..Gateway::default() };
@@ -118,7 +118,7 @@ impl Fleet {
         });
     }
 
-    /// The link of these gateways is cut, or comes back.
+    /// Takes these gateways offline or brings them back online.
     pub fn online(&self, names: &[&str], online: bool) {
         let mut gateways = self.gateways.lock().unwrap();
         for name in names {
@@ -128,12 +128,12 @@ impl Fleet {
         }
     }
 
-    /// Another disk: the gateway makes another key.
+    /// Simulates a disk replacement, which gives the gateway a new key.
     pub fn replace_disk(&self, name: &str) {
         self.replaced.lock().unwrap().insert(name.to_owned());
     }
 
-    /// This gateway's keys are not those of the others.
+    /// Makes this gateway trust none of the cloud's keys.
     pub fn distrusts(&self, name: &str) {
         self.gateways.lock().unwrap().get_mut(name).unwrap().distrusts = true;
     }
@@ -142,7 +142,7 @@ impl Fleet {
         self.gateways.lock().unwrap().clone()
     }
 
-    /// How many run the document of this version.
+    /// Counts the gateways that run this document version.
     pub fn running(&self, version: Option<u64>) -> usize {
         self.gateways.lock().unwrap().values().filter(|g| g.committed.version == version).count()
     }

@@ -1,4 +1,4 @@
-//! Reports that somebody else sends in a gateway's name decide nothing, and are counted and shown.
+//! Tests that forged gateway reports have no effect, but are counted and shown.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an
         writer.write(message).await.unwrap();
     };
 
-    // It is away, so nobody but the forger says anything.
+    // With the gateway offline, only the forger sends reports.
     site.fleet.online(&["press-7"], false);
     let bad = site.store(0, &document(1, BAD));
     site.push(0, "one", Some(&bad), &json!({ "nodes": ["press-7"] }), &plan(&[100], 0));
@@ -57,7 +57,7 @@ async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an
         let report = decided("press-7", number, outcome);
         send(report.message(None)).await;
         send(report.message(Some(&key_of("press-7", true)))).await;
-        // Under the gateway's own key, with the proof of another report.
+        // A forged report with the gateway's valid signature of another report.
         let (own, lie) = (heard_message(), report.message(None));
         let proof = own.splitn(2, |byte| *byte == b'\n').nth(1).unwrap();
         send([&lie[..], b"\n", proof].concat()).await;
@@ -69,7 +69,7 @@ async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an
         assert!(begun.elapsed() < super::site::PATIENCE, "not all of them were counted");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // Time for a controller that believes it.
+    // Give the controller time to act, in case it accepted the forgery.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let rollout = site.get(0, "/v1/rollouts/one");
     assert_eq!(
@@ -79,33 +79,33 @@ async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an
     );
     let node = site.get(0, "/v1/nodes/press-7");
     assert_eq!((&node["decided"], &node["software"]), (&json!(null), &json!("test")), "{node:#}");
-    assert_eq!(node["stranger"]["reports"], 3, "{node:#}");
+    assert_eq!(node["key_conflict"]["reports"], 3, "{node:#}");
     let (code, out, err) = site.cli(0, &["nodes", "press-7"]);
     assert!(code == 0 && out.contains("--reset-key"), "{out}{err}");
 
-    // A number that nobody has assigned, proven: the gateway was another cloud's, or is in a stranger's hands.
+    // A validly signed number that was never assigned: the gateway belonged to another cloud or is compromised.
     send(decided("press-7", u64::MAX, Outcome::Superseded).message(Some(&key_of("press-7", false)))).await;
     site.fleet.online(&["press-7"], true);
     let done = site.wait(0, "/v1/rollouts/one", |r| r["stage"].get("aborted").is_some());
     assert_eq!(done["failed"], 1, "what the gateway itself says counts: {done:#}");
     assert_eq!(dropped("ahead"), 1.0);
 
-    // Its disk is replaced; the pin is as old as the tenant, whichever process asks.
+    // After a disk replacement the old key stays pinned, also across cloud restarts.
     site.wait(0, "/v1/nodes/press-7", |node| node["assignment"]["outstanding"] == false);
     site.fleet.replace_disk("press-7");
     site.clouds[0].kill9();
     site.clouds[0].restart();
     site.wait_ready(0);
-    let node = site.wait(0, "/v1/nodes/press-7", |node| node["stranger"]["reports"].as_u64() > Some(0));
+    let node = site.wait(0, "/v1/nodes/press-7", |node| node["key_conflict"]["reports"].as_u64() > Some(0));
     assert_eq!(node["key"], heard["key"], "{node:#}");
     let (code, out, err) = site.cli(0, &["nodes", "press-7", "--reset-key"]);
     assert_eq!(code, 0, "{out}{err}");
     let new = json!(key_of("press-7", true).public().id().to_string());
-    site.wait(0, "/v1/nodes/press-7", |node| node["key"] == new && node["stranger"].is_null());
+    site.wait(0, "/v1/nodes/press-7", |node| node["key"] == new && node["key_conflict"].is_null());
     tasks.stop(Duration::from_secs(5)).await;
 }
 
-/// More than one page may hold.
+/// More gateways than fit on one page.
 const TALKERS: usize = 400;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,7 +136,7 @@ async fn gateways_that_say_much_come_in_more_pages() {
     tasks.stop(Duration::from_secs(5)).await;
 }
 
-/// Something that the gateway has signed.
+/// Returns a report with the gateway's valid signature.
 fn heard_message() -> Vec<u8> {
     decided("press-7", 1, Outcome::Refused).message(Some(&key_of("press-7", false)))
 }

@@ -1,5 +1,5 @@
-//! Inboxes against a real broker and a false one: many at a time, one that cannot be written, one that never answers, and a
-//! connection that nobody has used for long.
+//! Tests inbox writes against a real and a fake broker: concurrent writes, an unwritable inbox, an unresponsive one,
+//! and a long-idle connection.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -25,7 +25,7 @@ use super::wire::{message, reader, ready, take, texts};
 use crate::support::broker::{Broker, Options};
 use crate::support::setting;
 
-/// As many at a time as the controller sends.
+/// Concurrent writes, the same number as in the controller.
 const WINDOW: usize = 256;
 
 const ALWAYS: fn() -> bool = || true;
@@ -80,10 +80,10 @@ async fn after_a_quiet_time_the_next_message_goes_out_at_once() {
     let topic = names::commands_topic("quiet", "press-7");
     let send = async |text: &str| inboxes.send(&topic, &message(text), ALWAYS).await;
     assert_eq!(send("first").await, Ok(()));
-    // Several keep-alives: a broker closes a connection on which it was not answered.
+    // Span several keepalives: the broker closes a connection that does not answer its pings.
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(send("second").await, Ok(()));
-    // It is cut without a word.
+    // Cut the connection without notice.
     broker.proxy().cut();
     assert_eq!(send("third").await, Ok(()));
     tasks.stop(Duration::from_secs(5)).await;
@@ -96,7 +96,7 @@ async fn a_message_that_was_given_up_half_way_is_not_in_the_way_of_the_next_one(
     let (tasks, written) = (Tasks::new(), Notify::new());
     let inboxes = Inboxes::new(&tasks, cluster, Clock::system());
     let (topic, first, next) = (names::commands_topic("left", "press-7"), message("first"), message("next"));
-    // Asked when the producer is open, right before the message is written.
+    // Called when the producer is open, right before the message is written.
     let is_due = || {
         written.notify_one();
         true
@@ -106,7 +106,7 @@ async fn a_message_that_was_given_up_half_way_is_not_in_the_way_of_the_next_one(
         () = written.notified() => {}
         sent = inboxes.send(&topic, &first, is_due) => panic!("{sent:?}"),
     }
-    // The broker closes it once it has stored the first message.
+    // The broker closes the producer once it has stored the first message.
     let send = async || inboxes.send(&topic, &next, ALWAYS).await;
     let begun = Instant::now();
     while let Err(why) = send().await {
@@ -116,7 +116,7 @@ async fn a_message_that_was_given_up_half_way_is_not_in_the_way_of_the_next_one(
     tasks.stop(Duration::from_secs(5)).await;
 }
 
-/// A broker that never says whether the producer of this topic is open.
+/// A topic for which the fake broker never answers the producer request.
 const MUTE: &str = "persistent://false/control/inbox-mute";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,7 +148,7 @@ async fn an_inbox_that_never_answers_holds_nobody_up() {
     tasks.stopping().cancel();
 }
 
-/// Says yes to everything but [`MUTE`].
+/// Runs a fake broker that accepts every request except those for [`MUTE`].
 async fn serve(mut stream: TcpStream, url: String, stored: Arc<AtomicUsize>) {
     let (mut input, mut output) = (BytesMut::new(), BytesMut::new());
     while stream.read_buf(&mut input).await.is_ok_and(|n| n > 0) {

@@ -1,4 +1,4 @@
-//! Keys that take the place of others: what gateways have, and go back to, must still be signed by somebody whom they trust.
+//! Tests key rotation: the current and fallback documents of gateways must remain signed by a trusted key.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use tidegate_fleet::artefact::SecretKey;
 use super::site::{PATIENCE, Site, document, key, plan, signed};
 use crate::support::eventually;
 
-/// The site's key for documents, and the one that takes its place.
+/// Seed of the artifact key; `BEN` replaces it.
 const ANNA: u8 = 1;
 const BEN: u8 = 4;
 
-/// The same of the cloud's own.
+/// Seed of the controller key; `NEXT` replaces it.
 const CONTROLLER: u8 = 2;
 const NEXT: u8 = 12;
 
 impl Site {
-    /// Makes a keyring and gives it to the cloud: exit code, and what was said.
+    /// Creates and pushes a keyring. Returns the exit code and output.
     fn ring(&self, version: &str, more: &[&str]) -> (i32, String) {
         let [root, out] = ["root.key", "keyring.signed"].map(|name| self.dir.path().join(name).display().to_string());
         let args = ["config", "keyring", "--version", version, "--key", &root, "--out", &out, "--push"];
@@ -39,14 +39,14 @@ async fn a_document_whose_key_was_revoked_is_signed_anew_and_gateways_go_back_to
     site.wait(0, "/v1/rollouts/one", |rollout| rollout["stage"] == "completed");
 
     let (anna, ben) = (key(ANNA).public().id().to_string(), key(BEN).public().to_string());
-    let (code, text) = site.ring("1", &["--artefact-key", &ben, "--revoke", &anna]);
-    assert!(code == 0 && text.contains("warning: gateways refuse document version 1 "), "{code} {text}");
+    let (code, text) = site.ring("1", &["--artifact-key", &ben, "--revoke", &anna]);
+    assert!(code == 0 && text.contains("warning: gateways reject document version 1 "), "{code} {text}");
     let (status, stored) = site.ask(0, "POST", "/v1/documents", &signed(&two, BEN));
     assert_eq!(status, 201, "{stored:#}");
     site.push(0, "two", stored["sha256"].as_str(), &to, &plan(&[100], 3_600_000));
     eventually("the second", PATIENCE, || site.fleet.running(Some(2)), |n| *n == 1).await;
     let (code, out, err) = site.cli(0, &["rollout", "abort", "two"]);
-    assert!(code == 0 && out.contains("gateways refuse document version 1 "), "{out}{err}");
+    assert!(code == 0 && out.contains("gateways reject document version 1 "), "{out}{err}");
     let refused = |node: &serde_json::Value| node["refused"]["reason"].as_str().map(str::to_owned);
     let node = site.wait(0, "/v1/nodes/press-1", |node| refused(node).is_some());
     assert!(refused(&node).unwrap().starts_with("revoked-key"), "{node:#}");
@@ -70,7 +70,7 @@ async fn the_cloud_s_own_key_goes_when_another_one_has_signed_what_lies_in_the_i
     let (old, next) = (key(CONTROLLER).public().id().to_string(), key(NEXT).public().to_string());
     let both = ["--controller-key", &next, "--revoke", &old];
     let (code, text) = site.ring("1", &both);
-    assert!(code == 64 && text.contains("the controller key of this cloud"), "{code} {text}");
+    assert!(code == 64 && text.contains("this cloud's controller key"), "{code} {text}");
     assert_eq!(site.ring("1", &["--controller-key", &next]).0, 0);
     site.clouds[0].terminate(Duration::from_secs(60));
     std::fs::write(site.dir.path().join("controller.key"), SecretKey::pem_of_seed(&[NEXT; 32]).as_bytes()).unwrap();
@@ -79,7 +79,7 @@ async fn the_cloud_s_own_key_goes_when_another_one_has_signed_what_lies_in_the_i
     site.leader();
     let before = site.fleet.all()["press-1"].refused.len();
     assert_eq!(site.ring("2", &both).0, 0);
-    // It comes again, and the gateway knows it and believes it.
+    // The assignment is resent; the gateway verifies it and recognizes the replay.
     let refused = || site.fleet.all()["press-1"].refused.clone();
     let refused = eventually("the keyring", PATIENCE, refused, |refused| refused.len() > before).await;
     assert!(refused.iter().all(|code| code == "replayed"), "{refused:?}");

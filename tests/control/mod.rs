@@ -1,4 +1,4 @@
-//! Configuration push end to end: real clouds, a real broker, and gateways that judge what they get as real ones do.
+//! End-to-end tests of configuration push with real clouds, a real broker and simulated gateways.
 
 mod commands;
 mod fleet;

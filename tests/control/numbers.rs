@@ -1,5 +1,5 @@
-//! Numbers that a gateway has taken and the log does not know: a log that was lost, a controller key that was stolen. Both
-//! are mended without a visit.
+//! Tests remote recovery when a gateway has accepted assignment numbers that the log never issued, after a lost log or
+//! a stolen controller key.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::support::central::in_seconds;
 use crate::support::process::Tidegate;
 use crate::support::pulsar_client::{client, send};
 
-/// The site's controller key, and the one that takes its place.
+/// Seed of the controller key; `NEXT` replaces it.
 const CONTROLLER: u8 = 2;
 const NEXT: u8 = 12;
 
-/// Longest that a cloud takes to stop.
+/// Timeout for stopping a cloud process.
 const STOP: Duration = Duration::from_secs(60);
 
 fn gateway(site: &Site) -> Tidegate {
@@ -26,7 +26,7 @@ fn gateway(site: &Site) -> Tidegate {
     let dir = site.dir.path().join("edge");
     let toml = format!(
         "[node]\nid = \"press-7\"\ndata_dir = {:?}\n\n[uplink]\npulsar = [\"{}\"]\ntenant = \"{}\"\n\n\
-         [downlink]\nroots = [\"{root}\"]\nartefact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n",
+         [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n",
         dir.join("data"),
         site.broker.service_url(),
         site.tenant,
@@ -40,7 +40,7 @@ fn push(site: &Site, text: &str, more: &[&str]) -> (i32, String, String) {
     site.cli(0, &[&["config", "push", &file, "--sign", &sign, "--node", "press-7"], more].concat())
 }
 
-/// What the cloud says is wrong, once it says something with `words` in it.
+/// Waits until the cloud reports a problem that contains `words`, and returns it.
 fn problem(site: &Site, words: &str) -> String {
     let of = |status: &Value| {
         let problems = status["control"]["problems"].as_array().cloned().unwrap_or_default();
@@ -65,8 +65,8 @@ async fn after_the_log_is_lost_an_operator_raises_the_numbers_and_the_push_arriv
         let (code, out, err) = push(&site, &format!("[http]\nmax_batch = {batch}\n"), &["--wait"]);
         assert_eq!(code, 0, "{out}{err}\n{}", edge.log_tail());
     }
-    let (code, out, err) = site.cli(0, &["rollout", "raise"]);
-    assert!(code == 64 && err.contains("no gateway says"), "{out}{err}");
+    let (code, out, err) = site.cli(0, &["rollout", "raise-numbers"]);
+    assert!(code == 64 && err.contains("no gateway reports"), "{out}{err}");
     let begun = site.get(0, "/v1/status")["control"]["log_id"].clone();
     assert!(begun.is_string(), "{begun}");
 
@@ -80,18 +80,18 @@ async fn after_the_log_is_lost_an_operator_raises_the_numbers_and_the_push_arriv
     assert_eq!(code, 0, "{out}{err}");
     assert_ne!(site.get(0, "/v1/status")["control"]["log_id"], begun, "another log");
 
-    let text = problem(&site, "tidegate rollout raise --to ");
-    assert!(text.contains("gateway press-7 says that it has taken assignments up to"), "{text}");
-    site.clouds[0].wait_for("the warning", STOP, |cloud| cloud.log().contains("tidegate rollout raise --to "));
+    let text = problem(&site, "tidegate rollout raise-numbers --to ");
+    assert!(text.contains("gateway press-7 reports having accepted assignments up to"), "{text}");
+    site.clouds[0].wait_for("the warning", STOP, |cloud| cloud.log().contains("tidegate rollout raise-numbers --to "));
     let (_, out, _) = site.cli(0, &["nodes"]);
-    assert!(out.contains("which this cloud never gave: tidegate rollout raise"), "{out}");
+    assert!(out.contains("which this cloud never issued (see tidegate rollout raise-numbers"), "{out}");
     let node = site.get(0, "/v1/nodes/press-7");
     assert_eq!((&node["ahead"], &node["committed"]["version"]), (&json!("log"), &json!(2)), "{node:#}");
 
-    let (code, out, err) = site.cli(0, &["rollout", "raise", "--to", &(NUMBER_MAX - 1).to_string()]);
+    let (code, out, err) = site.cli(0, &["rollout", "raise-numbers", "--to", &(NUMBER_MAX - 1).to_string()]);
     assert!(code == 64 && err.contains("keyring of a higher epoch"), "{out}{err}");
-    let (code, out, err) = site.cli(0, &["rollout", "raise"]);
-    assert!(code == 0 && out.contains("numbers go on above"), "{out}{err}");
+    let (code, out, err) = site.cli(0, &["rollout", "raise-numbers"]);
+    assert!(code == 0 && out.contains("numbers now continue above"), "{out}{err}");
     let node = runs(&site, 3);
     assert_eq!(node["ahead"], json!(null), "{node:#}");
     assert_eq!(site.get(0, "/v1/status")["control"]["problems"], json!([]));
@@ -106,7 +106,7 @@ async fn after_a_controller_key_was_stolen_a_keyring_of_a_higher_epoch_heals_wit
     let (code, out, err) = push(&site, "[http]\nmax_batch = 5\n", &["--wait"]);
     assert_eq!(code, 0, "{out}{err}\n{}", edge.log_tail());
 
-    // The highest number that there is, for the gateway's own file.
+    // The thief assigns the local configuration with the highest possible number.
     let stolen = Assignment {
         node: "press-7".to_owned(),
         epoch: 0,
@@ -123,15 +123,15 @@ async fn after_a_controller_key_was_stolen_a_keyring_of_a_higher_epoch_heals_wit
     let pulsar = client(&site.broker.service_url()).await;
     let topic = names::inbox_topic(&site.tenant, "press-7");
     send(&pulsar, &topic, "thief", &[("press-7".to_owned(), message)]).await;
-    let text = problem(&site, "which no log gets to");
-    assert!(text.contains("tidegate config keyring --epoch 1") && !text.contains("rollout raise"), "{text}");
-    assert_eq!(site.cli(0, &["rollout", "raise"]).0, 64);
+    let text = problem(&site, "which no rollout log can reach");
+    assert!(text.contains("tidegate config keyring --epoch 1") && !text.contains("rollout raise-numbers"), "{text}");
+    assert_eq!(site.cli(0, &["rollout", "raise-numbers"]).0, 64);
 
     let (old, next) = (key(CONTROLLER).public().id().to_string(), key(NEXT).public().to_string());
     let [root, out] = ["root.key", "keyring.signed"].map(|name| site.dir.path().join(name).display().to_string());
     let keyring = ["config", "keyring", "--version", "1", "--epoch", "1", "--controller-key", &next, "--revoke", &old];
     let (code, out, err) = site.cli(0, &[&keyring[..], &["--key", &root, "--out", &out, "--push"]].concat());
-    assert!(code == 0 && err.contains("the cloud has keyring 1, epoch 1"), "{out}{err}");
+    assert!(code == 0 && err.contains("uploaded keyring 1, epoch 1"), "{out}{err}");
     site.clouds[0].terminate(STOP);
     std::fs::write(site.dir.path().join("controller.key"), SecretKey::pem_of_seed(&[NEXT; 32]).as_bytes()).unwrap();
     site.clouds[0].restart();

@@ -1,4 +1,4 @@
-//! The cloud's interface for operators against its own description.
+//! Checks the cloud's operator API against its OpenAPI description.
 
 use serde_json::json;
 
@@ -14,7 +14,7 @@ async fn every_answer_is_one_that_the_description_names() {
     let digest = site.store(0, &document(1, "max_batch = 5"));
     site.push(0, "push-1", Some(&digest), &json!({ "nodes": ["press-7"] }), &plan(&[100], 0));
     site.wait(0, "/readyz", |ready| ready["status"] == "ready");
-    // Events come for ever; `tests/cloud_stream` is about them.
+    // The stream never ends; `tests/cloud_stream` covers it.
     let token = format!("authorization: {}", site.clouds[0].bearer());
     description::holds(&site.url(0), &["--exclude-path", "/v1/stream", "--header", &token]);
 }

@@ -1,5 +1,4 @@
-//! What the interface takes and refuses: signatures, mistakes, vetoes, orders that are given twice, or whose client has gone, who
-//! gives them.
+//! Tests operator requests: signatures, invalid input, policy vetoes, duplicates, disconnected clients and attribution.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -31,14 +30,14 @@ async fn a_document_is_stored_once_and_what_no_gateway_would_take_is_not() {
     refused(&signed(&good, 1).replacen("\"payload\":\"", "\"payload\":\"AAAA", 1), "bad-signature");
     refused(&signed("[http]\nmax_batch = 5\n", 1), "no [document] version");
     refused(&signed(&document(8, "max_batch = \"five\"\nmax_bach = 5"), 1), "max_bach");
-    refused(&signed("[node]\nid = \"x\"\n[document]\nversion = 9\n", 1), "is the gateway's own");
+    refused(&signed("[node]\nid = \"x\"\n[document]\nversion = 9\n", 1), "is a local setting");
     refused(&signed("[document]\nversion = 9\nexpires = \"2020-01-01T00:00:00Z\"\n", 1), "expired");
     refused(&signed("[uplink]\npulsar = [\"pulsar://evil.example\"]\n[document]\nversion = 9\n", 1), "has no TLS");
-    refused("{}", "no signed document");
+    refused("{}", "not a signed document");
     let other = document(7, "max_batch = 6");
     let (status, answer) = post(&signed(&other, 1));
     assert_eq!(status, 201);
-    assert!(answer["warnings"][0].as_str().unwrap().contains("version 7 is also that of another"), "{answer:#}");
+    assert!(answer["warnings"][0].as_str().unwrap().contains("also has version 7"), "{answer:#}");
     let list = site.get(0, "/v1/documents?limit=1");
     assert_eq!(list["items"][0]["sha256"].as_str(), Some(&*sha256(&other)));
     assert_eq!(list["items"][0]["by"], "anna (unverified)");
@@ -47,7 +46,7 @@ async fn a_document_is_stored_once_and_what_no_gateway_would_take_is_not() {
     let envelope = site.get(0, &format!("/v1/documents/{}", sha256(&good)));
     assert_eq!(envelope["payloadType"], "application/vnd.tidegate.config.v1+toml");
 
-    // What the policy says by now counts, also for a draft that it had let pass.
+    // The current policy applies, even to a draft that an earlier one allowed.
     let order = |id: &str, node: &str| {
         let order = json!({ "id": id, "document": sha256(&good), "nodes": [node], "plan": plan(&[100], 0) });
         site.ask(0, "POST", "/v1/rollouts", &order.to_string())
@@ -79,18 +78,18 @@ async fn an_order_is_taken_once_and_refused_in_words() {
         assert_eq!(is, status, "{answer:#}");
         assert!(answer["detail"].as_str().unwrap().contains(words), "{answer:#}");
     };
-    refused(json!({ "nodes": [] }), 422, "for nobody");
-    refused(json!({ "nodes": ["press 7"] }), 422, "no name of a gateway");
-    refused(json!({ "id": "a b" }), 422, "no id");
+    refused(json!({ "nodes": [] }), 422, "selects no gateway");
+    refused(json!({ "nodes": ["press 7"] }), 422, "invalid gateway name");
+    refused(json!({ "id": "a b" }), 422, "invalid rollout ID");
     refused(json!({ "document": sha256("x") }), 404, "there is no document");
-    refused(json!({ "document": "x" }), 400, "cannot be read");
+    refused(json!({ "document": "x" }), 400, "invalid request body");
     refused(json!({ "plan": plan(&[50], 0) }), 422, "last wave");
     refused(json!({ "extra": 1 }), 400, "extra");
     let (status, answer) = order(json!({}));
     assert_eq!((status, &answer["rollout"]["stage"]), (201, &json!("draft")), "{answer:#}");
-    assert!(answer["warnings"][0].as_str().unwrap().contains("never heard"), "{answer:#}");
+    assert!(answer["warnings"][0].as_str().unwrap().contains("never reported"), "{answer:#}");
     assert_eq!(order(json!({})).0, 200, "the same again");
-    refused(json!({ "plan": plan(&[10, 100], 0) }), 409, "take another id");
+    refused(json!({ "plan": plan(&[10, 100], 0) }), 409, "choose another ID");
     let act = |action: &str, body: &str| site.ask(0, "POST", &format!("/v1/rollouts/r1/{action}"), body).0;
     assert_eq!((act("start", ""), act("start", "{}")), (200, 200));
     assert_eq!((act("pause", r#"{"reason":"lunch"}"#), act("pause", "")), (200, 200));
@@ -100,19 +99,19 @@ async fn an_order_is_taken_once_and_refused_in_words() {
     assert_eq!(site.ask(0, "POST", "/v1/rollouts/r2/start", "{}").0, 404);
     assert_eq!(site.ask(0, "PUT", "/v1/rollouts", "{}").0, 405);
     assert_eq!(site.ask(0, "POST", "/v1/nodes", "{}").0, 405);
-    // Who was refused what, and why, is on record as well.
+    // Rejected requests are logged too, with author and reason.
     let is_refused = |order: &Value| {
         (&order["by"], &order["order"], &order["status"])
             == (&json!("anna (unverified)"), &json!("POST /v1/rollouts"), &json!(422))
-            && order["what"].as_str().is_some_and(|why| why.contains("for nobody"))
+            && order["what"].as_str().is_some_and(|why| why.contains("selects no gateway"))
     };
-    site.wait(0, "/v1/orders", |orders| orders["items"].as_array().is_some_and(|items| items.iter().any(is_refused)));
+    site.wait(0, "/v1/operator-log", |orders| orders["items"].as_array().is_some_and(|items| items.iter().any(is_refused)));
 
     // Everything is in the log, and read again after kill -9.
     let lines = |site: &Site| {
         let history = site.get(0, "/v1/history");
         let lines = history["lines"].as_array().unwrap().iter().filter(|line| line["what"] != "claimed");
-        lines.map(|line| format!("{} {} {}", line["what"], line["by"], line["void"])).collect::<Vec<_>>()
+        lines.map(|line| format!("{} {} {}", line["what"], line["by"], line["rejected"])).collect::<Vec<_>>()
     };
     let before = lines(&site);
     assert!(before.iter().any(|line| line.starts_with("\"paused\" \"anna (unverified)\"")), "{before:#?}");
@@ -125,7 +124,7 @@ async fn an_order_is_taken_once_and_refused_in_words() {
     assert_eq!(site.get(0, "/v1/documents")["items"][0]["sha256"].as_str(), Some(&*digest));
 }
 
-/// Orders that are given up as soon as they are sent.
+/// Number of requests whose client disconnects right after sending.
 const GIVEN_UP: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -143,12 +142,12 @@ async fn an_order_whose_client_has_gone_is_carried_out_and_on_record() {
             "host: localhost\r\nauthorization: {token}\r\ncontent-type: application/json\r\ncontent-length: {length}"
         );
         write!(client, "POST {path} HTTP/1.1\r\n{head}\r\nexpect: 100-continue\r\n\r\n").unwrap();
-        // The order is begun: its body is asked for. Who goes earlier has given none.
+        // `100 Continue` shows that the handler has started. An earlier disconnect would not count as a request.
         client.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).unwrap();
         client.write_all(body.as_bytes()).unwrap();
     }
     let all = |orders: &Value| orders["items"].as_array().is_some_and(|items| items.len() == GIVEN_UP);
-    let orders = site.wait(0, "/v1/orders", all);
+    let orders = site.wait(0, "/v1/operator-log", all);
     assert!(orders["items"].as_array().unwrap().iter().all(|order| order["status"] == 201), "{orders:#}");
     let (status, answer) = site.ask(0, "POST", path, body);
     assert_eq!(status, 201, "{answer:#}");

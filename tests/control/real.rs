@@ -1,4 +1,4 @@
-//! The whole of it: a real gateway, pushed to by a real cloud through a real broker.
+//! Tests a push from a real cloud through a real broker to a real gateway.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ async fn a_real_gateway_keeps_a_good_document_and_takes_a_bad_one_back() {
     let dir = site.dir.path().join("edge");
     let toml = format!(
         "[node]\nid = \"press-7\"\ndata_dir = {:?}\ngroups = [\"plant-7\"]\n\n[uplink]\npulsar = [\"{}\"]\ntenant = \"real\"\n\n\
-         [downlink]\nroots = [\"{root}\"]\nartefact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\nconfirm = \"20s\"\n",
+         [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"20s\"\n",
         dir.join("data"),
         site.broker.service_url(),
     );

@@ -1,5 +1,4 @@
-//! Roll-outs to gateways: waves, a bad document that stops in its first wave, late joiners, and the leader killed in every
-//! wave.
+//! Tests rollouts: waves, a bad document that stops in its first wave, late joiners, and a leader killed in every wave.
 
 use serde_json::json;
 
@@ -28,10 +27,10 @@ async fn a_push_goes_in_waves_a_bad_one_stops_in_its_first_and_late_joiners_come
     let done = site.wait(0, "/v1/rollouts/one", is("completed"));
     assert_eq!((&done["members"], &done["failed"]), (&json!(10), &json!(0)), "{done:#}");
     eventually("the nine", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 9).await;
-    // It was away, and finds its inbox when it comes back.
+    // An offline gateway reads its inbox when it comes back online.
     site.fleet.online(&["press-3"], true);
     eventually("the tenth", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 10).await;
-    // Later ones of the group join what stands.
+    // A gateway that joins the group later gets the completed rollout.
     site.fleet.install(["press-new".to_owned()], "plant-7");
     eventually("the new one", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 11).await;
 
@@ -46,7 +45,7 @@ async fn a_push_goes_in_waves_a_bad_one_stops_in_its_first_and_late_joiners_come
     };
     assert_eq!(tried(2), 3, "the first wave of 11");
     assert_eq!(site.fleet.running(Some(1)), 11);
-    // The three were put back under a higher number, and say so.
+    // The three gateways were rolled back under a higher number, and report it.
     site.wait(0, "/v1/nodes?limit=1000", |nodes| {
         nodes["items"].as_array().unwrap().iter().all(|n| n["assignment"]["outstanding"] == false)
     });
@@ -76,7 +75,7 @@ async fn the_leader_is_killed_in_every_wave_and_the_roll_out_ends_right() {
         site.wait(leader, "/v1/rollouts/one", is_there);
         site.clouds[leader].kill9();
         println!("killed cloud {leader} in wave {wave}");
-        site.wait(1 - leader, "/v1/status", |status| status["control"]["leads"] == true);
+        site.wait(1 - leader, "/v1/status", |status| status["control"]["is_leader"] == true);
         site.clouds[leader].restart();
     }
     for n in 0..2 {
@@ -87,7 +86,7 @@ async fn the_leader_is_killed_in_every_wave_and_the_roll_out_ends_right() {
     let history = site.get(0, "/v1/history?limit=1000");
     let lines = history["lines"].as_array().unwrap();
     let counted = |what: &str| {
-        let of = lines.iter().filter(|line| line["what"] == what && line["void"].is_null());
+        let of = lines.iter().filter(|line| line["what"] == what && line["rejected"].is_null());
         of.map(|line| line["wave"].clone()).collect::<Vec<_>>()
     };
     assert_eq!(counted("advanced"), [json!(3), json!(2), json!(1)], "each once: {lines:#?}");

@@ -1,4 +1,4 @@
-//! A tenant with keys, clouds and gateways, and what is asked of its clouds.
+//! Test setup for a tenant with keys, clouds and gateways, plus helpers for the cloud API.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
 
-/// More than any step takes on a machine that is shared.
+/// Timeout for any step, generous enough for a shared machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 pub struct Site {
@@ -36,7 +36,7 @@ const CONTROLLER: u8 = 2;
 const ROOT: u8 = 3;
 
 impl Site {
-    /// A tenant of its own on the broker that the tests share; `extra` is for `[control]`.
+    /// Creates a tenant on the shared broker. `extra` is added to `[control]`.
     pub fn start(tenant: &str, clouds: usize, extra: &str) -> Self {
         let broker = Broker::shared();
         let config = config_for(&broker, tenant);
@@ -44,8 +44,8 @@ impl Site {
         let cluster = Cluster::of(&config.pulsar).unwrap();
         let public = |n: u8| vec![key(n).public().to_string()];
         let trust = Trust::new(&Downlink {
-            roots: public(ROOT),
-            artefact_keys: public(ARTEFACT),
+            root_keys: public(ROOT),
+            artifact_keys: public(ARTEFACT),
             controller_keys: public(CONTROLLER),
             ..Downlink::default()
         });
@@ -69,7 +69,7 @@ impl Site {
         let toml = format!(
             "[pulsar]\nservice = \"{service}\"\ntenant = \"{tenant}\"\n\n[[lane]]\nname = \"telemetry\"\n\n\
              [[sink]]\nkind = \"files\"\ndir = {:?}\n\n\
-             [control]\ncontroller_key = {keys:?}\nartefact_keys = [\"{artefact}\"]\nroots = [\"{root}\"]\n{}\n",
+             [control]\ncontroller_key = {keys:?}\nartifact_keys = [\"{artefact}\"]\nroot_keys = [\"{root}\"]\n{}\n",
             dir.join("events"),
             self.extra,
         );
@@ -81,7 +81,7 @@ impl Site {
         self.clouds[n].url()
     }
 
-    /// Status and JSON of an answer; 0: none.
+    /// Sends a request and returns the status and JSON body. Status 0 means no response.
     pub fn ask(&self, n: usize, method: &str, path: &str, body: &str) -> (u16, Value) {
         let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
         let request = ureq::http::Request::builder()
@@ -98,7 +98,7 @@ impl Site {
         }
     }
 
-    /// What `path` answers.
+    /// Returns the JSON at `path`, or null if the request fails.
     pub fn get(&self, n: usize, path: &str) -> Value {
         let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
         match agent.get(format!("{}{path}", self.url(n))).call() {
@@ -107,7 +107,7 @@ impl Site {
         }
     }
 
-    /// Waits until what `path` answers is as wanted.
+    /// Waits until the JSON at `path` satisfies `wanted`.
     pub fn wait(&self, n: usize, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let begun = Instant::now();
         loop {
@@ -124,16 +124,16 @@ impl Site {
         }
     }
 
-    /// Waits until cloud `n` has read everything, and gives its status.
+    /// Waits until cloud `n` has caught up, and returns its control status.
     pub fn wait_ready(&self, n: usize) -> Value {
         self.wait(n, "/v1/status", |status| status["control"]["reading"] == false)["control"].clone()
     }
 
-    /// The cloud that has the lead, once one has it.
+    /// Waits for a leader and returns its index.
     pub fn leader(&self) -> usize {
         let begun = Instant::now();
         loop {
-            let leads = |n: &usize| self.get(*n, "/v1/status")["control"]["leads"] == true;
+            let leads = |n: &usize| self.get(*n, "/v1/status")["control"]["is_leader"] == true;
             if let Some(n) = (0..self.clouds.len()).find(leads) {
                 return n;
             }
@@ -142,14 +142,14 @@ impl Site {
         }
     }
 
-    /// Stores a document and gives its digest.
+    /// Stores a document and returns its digest.
     pub fn store(&self, n: usize, text: &str) -> String {
         let (status, answer) = self.ask(n, "POST", "/v1/documents", &signed(text, ARTEFACT));
         assert_eq!(status, 201, "{answer:#}");
         answer["sha256"].as_str().unwrap().to_owned()
     }
 
-    /// Orders a roll-out and starts it.
+    /// Creates and starts a rollout.
     pub fn push(&self, n: usize, id: &str, document: Option<&str>, to: &Value, plan: &Value) -> Value {
         let mut order = json!({ "id": id, "document": document, "plan": plan, "start": true, "reason": "a test" });
         for (name, value) in to.as_object().unwrap() {
@@ -167,7 +167,7 @@ impl Site {
         done
     }
 
-    /// A file in the site's directory.
+    /// Writes a file in the site's directory.
     pub fn file(&self, name: &str, text: &str) -> PathBuf {
         let path = self.dir.path().join(name);
         std::fs::write(&path, text).unwrap();
@@ -179,17 +179,16 @@ fn binary() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_tidegate"))
 }
 
-/// An envelope.
+/// Returns `text` in an envelope signed with the key of seed `by`.
 pub fn signed(text: &str, by: u8) -> String {
     Envelope::new(Kind::Config, text.as_bytes().to_vec()).signed_by(&key(by)).encode()
 }
 
-/// A document of this version.
 pub fn document(version: u64, what: &str) -> String {
     format!("[http]\n{what}\n[document]\nversion = {version}\n")
 }
 
-/// Waves of these shares in percent, that soak for so long.
+/// Returns a plan with waves of `shares` percent, each soaking for `soak_ms`.
 pub fn plan(shares: &[u32], soak_ms: u64) -> Value {
     let wave = |share: &u32| json!({ "share_ppm": share * 10_000, "soak_ms": soak_ms, "approval": false });
     json!({
@@ -201,7 +200,6 @@ pub fn plan(shares: &[u32], soak_ms: u64) -> Value {
     })
 }
 
-/// The digest of a text.
 pub fn sha256(text: &str) -> String {
     Digest::of(text.as_bytes()).to_string()
 }

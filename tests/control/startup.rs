@@ -1,4 +1,4 @@
-//! How long a cloud process reads a long log before it answers.
+//! Measures how long a cloud process takes to read a long log at startup.
 
 use std::time::Instant;
 
@@ -12,10 +12,10 @@ use super::site::Site;
 use crate::support::provision::config_for;
 use crate::support::setting;
 
-/// Writers at the same time: each waits for the receipt of its message.
+/// Number of concurrent writers, each of which waits for its receipt.
 const WRITERS: usize = 64;
 
-/// `TIDEGATE_TEST_LOG=150000 cargo test --test end_to_end control::startup -- --nocapture` measures.
+/// To measure, run `TIDEGATE_TEST_LOG=150000 cargo test --test end_to_end control::startup -- --nocapture`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_that_starts_has_read_all_of_the_log_before_it_says_so() {
     let entries = usize::try_from(setting("TIDEGATE_TEST_LOG", 2_000)).unwrap();

@@ -1,4 +1,4 @@
-//! What an operator sees who waits, and what is left of orders that come to nothing.
+//! Tests the output of `--wait`, and the state that failed requests leave behind.
 
 use std::io::Read as _;
 use std::process::{Command, Stdio};
@@ -44,17 +44,17 @@ async fn refused_pushes_leave_nothing_and_a_rollback_has_a_place_whatever_runs()
     for n in 0..20 {
         let (status, answer) = order(&format!("typo-{n}"), json!({ "groups": ["newplant"] }));
         assert_eq!(status, 409, "{answer:#}");
-        assert!(answer["detail"].as_str().unwrap().contains("no gateway to go to"), "{answer:#}");
+        assert!(answer["detail"].as_str().unwrap().contains("the rollout has no gateways"), "{answer:#}");
     }
     assert_eq!(created(&site), 0, "nothing of them is in the log");
     let (code, text) = site.push_of(2, "max_batch = 6", &["--node", "press-1"]);
     assert_eq!(code, 0, "{text}");
-    // Gateways that were never heard hold all the places there are.
+    // Rollouts to unknown gateways use up all rollout slots.
     for n in 0..8 {
         assert_eq!(order(&format!("far-{n}"), json!({ "nodes": [format!("far-{n}")] })).0, 201);
     }
     let (status, answer) = order("one-more", json!({ "nodes": ["press-1"] }));
-    assert!(status == 409 && answer["detail"].as_str().unwrap().contains("8 roll-outs are running"), "{answer:#}");
+    assert!(status == 409 && answer["detail"].as_str().unwrap().contains("limit of 8 running rollouts"), "{answer:#}");
     let (code, out, err) = site.cli(0, &["config", "rollback", "--node", "press-1", "--wait"]);
     assert_eq!(code, 0, "{out}{err}");
     assert_eq!(site.fleet.all()["press-1"].committed.version, None, "its own file");
@@ -78,22 +78,22 @@ async fn waiting_ends_and_tells_what_is_not_done() {
     let (code, text) = site.push_of(3, "max_batch = 7", &["--node", "good", "--node", "busy"]);
     assert!(code == 64 && text.contains("busy in held") && text.contains("--skip-busy"), "{code} {text}");
     let (code, text) = site.push_of(3, "max_batch = 7", &["--node", "good", "--node", "busy", "--skip-busy"]);
-    assert!(code == 0 && text.contains("passed over"), "what it was told to pass over: {code} {text}");
+    assert!(code == 0 && text.contains("skipped gateways"), "what it was told to pass over: {code} {text}");
 
     let (code, text) = site.push_of(4, "max_batch = 8", &["--node", "good", "--node", "away"]);
-    assert!(code == 2 && text.contains("1 are away") && text.contains("not done: away"), "{code} {text}");
+    assert!(code == 2 && text.contains("1 offline") && text.contains("not updated: away"), "{code} {text}");
     assert_eq!(site.fleet.all()["good"].committed.version, Some(4));
 
     let args = ["rollout", "show", "held", "--wait", "--cloud", &site.url(0)];
     let mut waits = Command::new(env!("CARGO_BIN_EXE_tidegate")).args(args).stderr(Stdio::piped()).spawn().unwrap();
     let mut heard = [0; 1];
     let mut stderr = waits.stderr.take().unwrap();
-    stderr.read_exact(&mut heard).unwrap(); // It waits.
+    stderr.read_exact(&mut heard).unwrap(); // the command is now waiting
     assert!(Command::new("kill").args(["-INT", &waits.id().to_string()]).status().unwrap().success());
     let mut text = String::new();
     stderr.read_to_string(&mut text).unwrap();
     assert_eq!(waits.wait().unwrap().code(), Some(130), "{text}");
-    assert!(text.contains("goes on") && text.contains("tidegate rollout abort held"), "{text}");
+    assert!(text.contains("the rollout continues") && text.contains("tidegate rollout abort held"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,13 +108,13 @@ async fn a_rollback_waits_for_nobody_and_late_joiners_get_what_stood_before() {
         assert_eq!(code, 0, "{text}");
     }
     let (code, out, err) = site.cli(0, &["config", "rollback", "--group", "gg", "--wait"]);
-    assert!(code == 0 && err.contains("stands no more"), "{out}{err}");
+    assert!(code == 0 && err.contains("closed rollout"), "{out}{err}");
     assert_eq!(site.fleet.running(Some(1)), 1);
     site.fleet.install(["gate-b".to_owned()], "gg");
     eventually("the late joiner", PATIENCE, || site.fleet.running(Some(1)), |n| *n == 2).await;
     assert_eq!(site.fleet.all()["gate-b"].decided.len(), 1, "it was never given version 2");
 
-    // Two that go back to different documents; the first roll-out's is away.
+    // Two gateways that roll back to different documents; the first rollout's gateway is offline.
     let (code, text) = site.push_of(3, "max_batch = 7", &["--node", "gate-a"]);
     assert_eq!(code, 0, "{text}");
     let (code, text) = site.push_of(4, "max_batch = 8", &["--node", "gate-a", "--node", "gate-b"]);
@@ -123,7 +123,7 @@ async fn a_rollback_waits_for_nobody_and_late_joiners_get_what_stood_before() {
         site.fleet.online(&[away], false);
         let nodes = ["--node", away, "--node", there, "--wait", "--timeout", "8s"];
         let (code, out, err) = site.cli(0, &[&["config", "rollback"], &nodes[..]].concat());
-        assert!(code == 75 && err.contains("goes on"), "{code} {out}{err}");
+        assert!(code == 75 && err.contains("the rollout continues"), "{code} {out}{err}");
         assert_eq!(site.fleet.all()[there].committed.version, Some(version));
         site.fleet.online(&[away], true);
         eventually(

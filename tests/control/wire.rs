@@ -1,5 +1,5 @@
-//! The control topics on Pulsar's own protocol, against a real broker: order and places, nothing twice after the broker
-//! was killed, one lead, and how long messages to many inboxes take.
+//! Tests the control topics against a real broker: order and positions, no duplicates after a broker kill, a single
+//! leader, and fan-out time.
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -40,7 +40,7 @@ fn writer(tasks: &Tasks, cluster: &Cluster, topic: &str) -> Writer {
     writer
 }
 
-/// All messages that come until the reader has caught up and `n` are there.
+/// Collects messages until the reader has caught up and at least `n` have arrived.
 pub fn take(hears: &mpsc::Receiver<Heard>, n: usize) -> Vec<Entry> {
     let mut entries = Vec::new();
     let mut caught_up = false;
@@ -84,7 +84,7 @@ async fn every_reader_sees_the_same_messages_in_the_same_order_also_when_the_bro
     }
     let found = fetch(&cluster, &topic, first[7].place).await.unwrap().unwrap();
     assert_eq!(found.payload, first[7].payload);
-    // A write whose receipt was lost may be there twice: read until the last one is.
+    // A write whose receipt was lost may be stored twice, so read up to the last one.
     let more = take(&early, 1);
     let late = reader(&tasks, &cluster, &topic);
     let all = take(&late, 100 + more.len());
@@ -105,7 +105,8 @@ async fn a_topic_whose_messages_were_trimmed_is_read_to_its_end_at_once() {
         writer.write(message(&format!("a{i}"))).await.unwrap();
     }
     assert_eq!(take(&reader(&tasks, &cluster, &topic), 10).len(), 10);
-    // All of it is deleted; the broker names the last message still. The ledger in use is not deleted: it begins another first.
+    // After truncation the broker still reports the last message ID. Unload first, because the open ledger is never
+    // deleted.
     broker.unload("trimmed/rollouts/config");
     broker.truncate("trimmed/rollouts/config");
     let heard = reader(&tasks, &cluster, &topic);
@@ -145,7 +146,8 @@ async fn no_message_that_a_broker_takes_keeps_later_ones_from_being_read() {
     tasks.stop(Duration::from_secs(5)).await;
 }
 
-/// The broker does not name the last message when it cannot read it, and names one that it never sends when that looks like its own.
+/// The broker reports no last message ID if it cannot parse that message, and an ID that it never delivers if the
+/// message looks like one of its markers.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_is_read_to_its_end_whatever_lies_there() {
     let broker = Broker::shared();

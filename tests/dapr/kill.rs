@@ -1,8 +1,8 @@
-//! kill -9 of the gateway at random moments while programs save their state: what was answered with 204 is there after the start,
-//! and nothing comes back that was replaced.
+//! Kills the gateway at random moments while programs save state. Writes answered with 204 must survive, and
+//! overwritten values must not return.
 //!
-//! `TIDEGATE_TEST_KILL_ROUNDS=200 cargo test --test end_to_end dapr::kill -- --nocapture` is the long version. A failing run prints its seed;
-//! `TIDEGATE_TEST_SEED=…` repeats the schedule of kills.
+//! `TIDEGATE_TEST_KILL_ROUNDS=200 cargo test --test end_to_end dapr::kill -- --nocapture` is the long version. A
+//! failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of kills.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,18 +18,18 @@ use crate::support::wait_for_count;
 
 const ROUNDS_IN_CI: u64 = 8;
 
-/// Programs that save at once, each one key after the other.
+/// Number of concurrent programs, each of which saves its keys in turn.
 const PROGRAMS: u64 = 8;
 const KEYS: u64 = 20;
 
-/// What a program knows of a key: the last number that was answered with 204, and those it has tried since.
+/// The last acknowledged and the last attempted value of a key.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
     answered: u64,
     tried: u64,
 }
 
-/// Saves ever higher numbers until `stop`. Two keys at a time, in one call: they must never differ.
+/// Saves increasing numbers until `stop`. Each call writes two keys, which must never differ.
 fn program(url: String, id: u64, stop: Arc<AtomicBool>, saved: Arc<AtomicU64>) -> Vec<Known> {
     let agent: ureq::Agent =
         ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(SOON)).build().into();
@@ -66,7 +66,7 @@ fn state_that_was_answered_survives_kill_nine() {
     let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
-    // Small, so that kills also hit the journal while it is tidied.
+    // A small limit, so that kills also hit journal compaction.
     let config = format!("[node]\ndata_dir = {:?}\n\n[state]\nmax_bytes = \"256KiB\"\n", dir.path().join("data"));
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
     edge.wait_ready(SOON);

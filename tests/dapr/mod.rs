@@ -1,4 +1,4 @@
-//! Programs written for a Dapr sidecar at the real binary: Dapr's own SDK, and what becomes of what it was told.
+//! Tests the binary's Dapr sidecar API with Dapr's own SDK.
 
 mod kill;
 

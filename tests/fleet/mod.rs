@@ -1,8 +1,8 @@
-//! Pushes to a whole fleet: simulated gateways with the real way down, a real broker, a real cloud. Prints how long each
-//! stage took, and what broker and cloud used; docs/fleet.md holds such figures. Nothing timed is asserted.
+//! Pushes configuration to a fleet of simulated gateways with the real downlink code, a real broker and a real cloud.
 //!
-//! `TIDEGATE_FLEET` sets the number of gateways (50), `TIDEGATE_FLEET_CONFIRM` the seconds that each has to prove a
-//! configuration (10). 2,000 of them want an optimised build: CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --test end_to_end fleet -- --nocapture
+//! Prints the time and resource usage of each stage (see docs/fleet.md), but asserts no timings. `TIDEGATE_FLEET` sets
+//! the number of gateways (50), and `TIDEGATE_FLEET_CONFIRM` the trial timeout in seconds (10). 2,000 gateways need an
+//! optimized build: `CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --test end_to_end fleet -- --nocapture`
 
 mod site;
 
@@ -40,7 +40,7 @@ async fn a_push_reaches_the_whole_fleet_and_a_bad_one_stops_in_its_first_wave() 
     site.tell(&push);
     site.tell_topics();
 
-    // A tenth is away.
+    // A tenth of the fleet is offline.
     let away = share(10, fleet);
     site.stop_gateways(0..away).await;
     let stage = site.begin("push while a tenth is away");
@@ -57,7 +57,7 @@ async fn a_push_reaches_the_whole_fleet_and_a_bad_one_stops_in_its_first_wave() 
     assert_eq!(site.kept(&back), fleet);
     site.tell(&back);
 
-    // One that no gateway can keep.
+    // A document that every gateway reverts.
     let first = share(2, fleet);
     let stage = site.begin("bad push in waves of 2, 10, 50, 100 %");
     let push = site.push("bad", BAD, &plan(&[2, 10, 50, 100]));
@@ -69,7 +69,7 @@ async fn a_push_reaches_the_whole_fleet_and_a_bad_one_stops_in_its_first_wave() 
         (&json!(0), &json!(first), &json!(0)),
         "{done:#}"
     );
-    // Whoever has not heard of it by now never will.
+    // Give any stray assignment time to arrive.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!((site.tried(&push), site.kept(&push)), (first, 0));
     site.wait_settled(102).await;

@@ -1,4 +1,4 @@
-//! One broker, one cloud, many gateways, and a clock.
+//! Test setup with one broker, one cloud and many gateways, plus timing of each stage.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -20,13 +20,13 @@ use crate::support::simulated::{Place, Simulated};
 
 const TENANT: &str = "fleet";
 
-/// More than any step takes on a machine that is shared.
+/// Timeout for any step, generous enough for a shared machine.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// How often the cloud is asked.
+/// Polling interval for the cloud's API.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Connections of the gateways, twice: both ends may be in processes of one limit.
+/// Twice the gateways' connections, because both ends may be under the same limit.
 const OPEN_FILES: u64 = 20_000;
 
 const ARTEFACT: u8 = 2;
@@ -40,7 +40,7 @@ pub struct Site {
     _dirs: [TempDir; 2],
 }
 
-/// What was used when a stage began.
+/// Resource usage at the start of a stage.
 pub struct Stage {
     name: &'static str,
     at: Instant,
@@ -49,12 +49,12 @@ pub struct Stage {
     gateways: Usage,
 }
 
-/// A push, from its order on.
+/// Timing of one push, measured from its request.
 pub struct Push {
     id: &'static str,
     max_batch: usize,
     at: Instant,
-    /// The order was answered.
+    /// Time until the cloud answered the request.
     answered: Duration,
 }
 
@@ -72,19 +72,19 @@ impl Site {
         let [artefact, controller] = [ARTEFACT, CONTROLLER].map(|n| key(n).public().to_string());
         let toml = format!(
             "[pulsar]\nservice = \"{}\"\ntenant = \"{TENANT}\"\n\n[[lane]]\nname = \"telemetry\"\n\n\
-             [[sink]]\nkind = \"files\"\ndir = {:?}\n\n[control]\ncontroller_key = {:?}\nartefact_keys = [\"{artefact}\"]\n",
+             [[sink]]\nkind = \"files\"\ndir = {:?}\n\n[control]\ncontroller_key = {:?}\nartifact_keys = [\"{artefact}\"]\n",
             broker.service_url(),
             dir.path().join("events"),
             dir.path().join("controller.key"),
         );
         let cloud = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "cloud", dir.path(), &toml);
-        // The machine has one disk, a fleet has thousands.
+        // Use memory, because a real fleet does not share one disk.
         let memory = Path::new("/dev/shm");
         let mut disks = tempfile::Builder::new();
         let disks = disks.prefix("tidegate-fleet-");
         let disks = if memory.is_dir() { disks.tempdir_in(memory) } else { disks.tempdir() }.unwrap();
         let downlink = format!(
-            "[downlink]\nartefact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\nconfirm = \"{confirm}s\"\n\
+            "[downlink]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"{confirm}s\"\n\
              health_command = [\"/bin/true\"]\nhealth_timeout = \"2s\"\n"
         );
         let place = Place::new(broker.service_url(), TENANT, downlink, disks.path());
@@ -111,7 +111,7 @@ impl Site {
         [self.broker.pid(), self.cloud.pid().unwrap(), std::process::id()].map(Usage::of)
     }
 
-    /// Prints what a stage took and used.
+    /// Prints the duration and resource usage of a stage.
     pub fn end(&self, stage: Stage) {
         let [broker, cloud, gateways] = self.usage();
         let Stage { name, at, broker: b, cloud: c, gateways: g } = stage;
@@ -126,7 +126,7 @@ impl Site {
         }
     }
 
-    /// Waits until the cloud has heard so many gateways.
+    /// Waits until `wanted` gateways have reported to the cloud.
     pub async fn wait_present(&mut self, wanted: usize) {
         self.wait("/v1/status", |status| status["control"]["nodes"] == json!(wanted)).await;
         let topics = self.broker.admin("GET", &format!("persistent/{TENANT}/control"), "");
@@ -134,7 +134,7 @@ impl Site {
         println!("topics of the gateways: {}", topics.len());
     }
 
-    /// Prints what the topics hold that all share.
+    /// Prints the size of the shared topics.
     pub fn tell_topics(&self) {
         for topic in [names::reports_topic(TENANT), names::rollouts_topic(TENANT), names::documents_topic(TENANT)] {
             let path = topic.replace("persistent://", "persistent/");
@@ -143,7 +143,7 @@ impl Site {
         }
     }
 
-    /// Orders that all gateways run a document with this `http.max_batch`.
+    /// Pushes a document with this `http.max_batch` to all gateways.
     pub fn push(&self, id: &'static str, max_batch: usize, plan: &Value) -> Push {
         let text = format!("[http]\nmax_batch = {max_batch}\n[document]\nversion = {max_batch}\n");
         let signed = Envelope::new(Kind::Config, text.into_bytes()).signed_by(&key(ARTEFACT)).encode();
@@ -154,7 +154,7 @@ impl Site {
         Push { id, max_batch, at, answered: at.elapsed() }
     }
 
-    /// From now on, of a push that was ordered before.
+    /// Restarts the timing of an earlier push.
     pub fn now(&self, id: &'static str, max_batch: usize) -> Push {
         Push { id, max_batch, at: Instant::now(), answered: Duration::ZERO }
     }
@@ -184,7 +184,8 @@ impl Site {
         }
     }
 
-    /// How a push's roll-out stands, once it does so. Prints when the cloud had counted 99 % and 100 % of `of` successes.
+    /// Waits until the rollout satisfies `wanted` and returns it. Prints when the cloud counted 99 % and 100 % of `of`
+    /// successes.
     pub async fn wait_rollout(&mut self, push: &Push, of: usize, wanted: impl Fn(&Value) -> bool) -> Value {
         let counted = Cell::new([None; 2]);
         let path = format!("/v1/rollouts/{}", push.id);
@@ -225,7 +226,7 @@ impl Site {
         self.gateways.iter().filter(|g| g.seen.kept(push.max_batch).is_some()).count()
     }
 
-    /// Prints how long after the order gateways had the document: on trial, and committed.
+    /// Prints how long after the request the gateways started their trial and committed.
     pub fn tell(&self, push: &Push) {
         println!("push {:?}: the order was answered after {:.2} s", push.id, push.answered.as_secs_f64());
         let of = |at: fn(&Simulated, usize) -> Option<Instant>| {
@@ -251,7 +252,7 @@ impl Site {
     }
 }
 
-/// Waves of these shares in percent; all must succeed, and one in twenty may fail.
+/// Returns a plan with waves of `shares` percent that waits for all gateways and tolerates 5 % failures.
 pub fn plan(shares: &[u32]) -> Value {
     let wave = |share: &u32| json!({ "share_ppm": share * 10_000, "soak_ms": 0, "approval": false });
     json!({

@@ -1,5 +1,4 @@
-//! Pushes each entry of the library to real gateways, kills them meanwhile, and asks afterwards whether anything is left of
-//! it.
+//! Pushes each hostile configuration to real gateways, kills them during the trial, and checks that they recover.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -19,33 +18,31 @@ use crate::support::witness::{self, Witness};
 /// When a gateway is killed after a push.
 #[derive(Clone, Copy, Debug)]
 pub enum Kill {
-    /// When so many files of the trial have changed.
+    /// After this many changes to the trial's files.
     AtStep(u32),
-    /// After so long.
     After(Duration),
-    /// When it has reported what became of it.
+    /// After the gateway has reported the outcome.
     AtTheEnd,
-    /// Not at all.
     Never,
 }
 
-/// What a campaign came to.
+/// Results of a campaign.
 #[derive(Debug, Default)]
 pub struct Figures {
     pub pushes: u64,
     pub kills: u64,
-    /// Most steps that an entry took.
+    /// Highest number of steps that any entry took.
     pub steps_max: u32,
-    /// No good configuration could be pushed afterwards.
+    /// Rounds after which no good configuration could be pushed.
     pub stranded: Vec<String>,
-    /// Nobody was told, or something else.
+    /// Rounds whose outcome was not reported, or reported wrongly.
     pub unreported: Vec<String>,
     pub longest_verdict: (Duration, String),
     pub longest_return: (Duration, String),
     pub counts: Counts,
 }
 
-/// What all gateways of a campaign share.
+/// State shared by all gateways of a campaign.
 pub struct Campaign {
     pub places: Places,
     pub central: Central,
@@ -56,7 +53,7 @@ pub struct Campaign {
     pub figures: Mutex<Figures>,
 }
 
-/// A gateway, and what was pushed to it.
+/// A gateway and its push history.
 pub struct Worker {
     campaign: Arc<Campaign>,
     node: Node,
@@ -66,14 +63,14 @@ pub struct Worker {
     random: Random,
 }
 
-/// What one push came to.
+/// Result of one push.
 struct Outcome {
     killed: bool,
-    /// What was reported: as wanted, or not.
+    /// Whether the report was as expected; `None` if there was none.
     result: Option<Result<(), String>>,
-    /// Until it was reported.
+    /// Time until the outcome was reported.
     took: Duration,
-    /// Until a good configuration was committed after it.
+    /// Time until a good configuration was committed again.
     back: Duration,
     steps: u32,
     reachable: bool,
@@ -82,7 +79,6 @@ struct Outcome {
 /// An entry, and the kills to try with it.
 pub type Work = (Entry, Kills);
 
-/// Which kills.
 pub enum Kills {
     /// One, at a random moment.
     Random,
@@ -91,7 +87,7 @@ pub enum Kills {
 }
 
 impl Campaign {
-    /// Runs `work` on so many gateways, and counts.
+    /// Runs `work` on `gateways` gateways, then counts the delivered events.
     pub async fn run(self: &Arc<Self>, work: Vec<Work>, gateways: usize, random: &mut Random) {
         let (mut usual, mut swallowing) = (VecDeque::new(), VecDeque::new());
         for item in work {
@@ -115,7 +111,7 @@ impl Campaign {
         self.count(promised).await;
     }
 
-    /// One gateway's life. What its devices were promised.
+    /// Runs one gateway and returns the events that it acknowledged.
     async fn gateway(
         self: Arc<Self>,
         n: usize,
@@ -189,7 +185,7 @@ impl Worker {
             }
             Kills::Every => {
                 for step in 1.. {
-                    // The last one is one step too many.
+                    // The last round is one step beyond the end of the trial.
                     if !self.round(entry, Kill::AtStep(step), false).await || step > 20 {
                         break;
                     }
@@ -210,12 +206,13 @@ impl Worker {
     }
 
     fn random_moment(&mut self) -> Kill {
-        // Half of them while it is stored, half while it runs.
+        // Half of the kills hit while the document is stored, half during its trial.
         let most = if self.random.below(2) == 0 { 200 } else { self.campaign.confirm.as_millis() as u64 * 5 / 4 };
         Kill::After(Duration::from_millis(self.random.below(most)))
     }
 
-    /// Pushes `entry` and kills; `at_last`: at the end, if it was decided before. Whether the kill came.
+    /// Pushes `entry`, kills the gateway and returns whether the kill happened. With `at_last`, kills at the end if the
+    /// trial finishes first.
     async fn round(&mut self, entry: &Entry, kill: Kill, at_last: bool) -> bool {
         let what = format!("{} {kill:?} on {}", entry.name, self.node.name);
         let (numbers, messages) = self.messages(entry);
@@ -295,7 +292,7 @@ impl Worker {
         }
     }
 
-    /// Numbers and messages of `entry` as they are now.
+    /// Builds the assignment numbers and messages for the next push of `entry`.
     fn messages(&mut self, entry: &Entry) -> (Vec<u64>, Vec<String>) {
         let (campaign, number) = (self.campaign.clone(), self.number + 1);
         let maker = Maker {
@@ -346,7 +343,7 @@ impl Worker {
         });
     }
 
-    /// Everything that it has is in Pulsar.
+    /// Waits until the gateway has delivered all its events.
     async fn drained(&mut self) {
         let begun = Instant::now();
         loop {
@@ -370,12 +367,12 @@ impl Worker {
     }
 }
 
-/// What `reports` say of `number`: as wanted, or not; `None`: nothing yet.
+/// Checks the reported outcome of `number` against `wanted`. Returns `None` if there is no report yet.
 fn verdict(wanted: Becomes, number: u64, reports: &[NodeReport]) -> Option<Result<(), String>> {
     reports.iter().find_map(|report| match &report.what {
         What::Refused { reason, .. } => match wanted {
             Becomes::Refused(code) if code == reason => Some(Ok(())),
-            // Of the first of two, or of a keyring beside what is in order.
+            // This rejects the first of two messages, or a keyring sent with a valid assignment.
             Becomes::Tried(_) => None,
             _ => Some(Err(format!("refused as {reason}"))),
         },

@@ -1,4 +1,4 @@
-//! The hostile configurations: what is pushed, and what must become of it.
+//! The library of hostile configurations and their expected outcomes.
 
 use tidegate_fleet::artefact::{Assignment, Envelope, Keyring, Kind, Message, SecretKey};
 
@@ -6,9 +6,9 @@ use super::places::Places;
 use crate::support::broker::Broker;
 use crate::support::central::{Keys, assignment, document_envelope, in_seconds, key, versioned};
 
-/// What is pushed as `number`.
+/// The payload of a push.
 pub enum Push {
-    /// A document, signed and assigned as it should be.
+    /// A correctly signed and assigned document.
     Document(fn(&Places) -> String),
     /// Any bytes.
     Message(fn(&Maker<'_>) -> String),
@@ -16,44 +16,41 @@ pub enum Push {
     Two(fn(&Maker<'_>) -> [String; 2]),
 }
 
-/// What must become of it, and be reported.
+/// The outcome that the gateway must report.
 #[derive(Clone, Copy, Debug)]
 pub enum Becomes {
-    /// It is no offer: `refused` with this code.
+    /// The message is rejected with this code.
     Refused(&'static str),
-    /// It is an offer that does not fit this gateway: `invalid`, and these words in the detail.
+    /// The message is authentic, but the document is `invalid`, with these words in the detail.
     Rejected(&'static str),
-    /// It is tried, and this is the reason in the end: `committed`, or what it is undone for. More than one where it depends
-    /// on how fast this machine is.
+    /// The trial ends with one of these reasons: `committed`, or the cause of the revert. Several are listed where
+    /// timing decides.
     Tried(&'static [&'static str]),
-    /// Nothing: it was taken before.
+    /// No report, because the message was already accepted.
     Nothing,
 }
 
-/// One of the library.
 pub struct Entry {
     pub name: &'static str,
     pub push: Push,
     pub becomes: Becomes,
-    /// It says that messages of devices are not for the cloud, or may come twice: then nobody misses them there.
+    /// Whether the document legitimately drops or duplicates device messages, so that they are not checked.
     pub swallows: bool,
 }
 
-/// Makes messages.
+/// Builds inbox messages for one gateway.
 pub struct Maker<'m> {
     pub keys: &'m Keys,
     pub node: &'m str,
-    /// Its own MQTT listener.
+    /// The gateway's MQTT listener.
     pub mqtt: std::net::SocketAddr,
-    /// Of the assignment.
     pub number: u64,
     /// The message that was committed last.
     pub last: &'m str,
-    /// Its number.
     pub last_number: u64,
 }
 
-/// Trusted, and revoked.
+/// Returns a key that is listed as trusted but also revoked.
 pub fn retired() -> SecretKey {
     key(7)
 }
@@ -77,12 +74,12 @@ impl Maker<'_> {
         assignment.to_envelope().signed_by(&self.keys.controller)
     }
 
-    /// `text` as it should be pushed, whatever is in it.
+    /// Returns a correctly signed message with `text` as its document.
     pub fn message(&self, text: &str) -> String {
         with(self.sign(&self.assigned(text)), Some(self.document(text)))
     }
 
-    /// The same, and `change` made to the assignment.
+    /// Returns a valid message with `change` applied to its assignment.
     fn assigning(&self, change: impl FnOnce(&mut Assignment)) -> String {
         let text = self.text();
         let mut assignment = self.assigned(&text);
@@ -90,18 +87,18 @@ impl Maker<'_> {
         with(self.sign(&assignment), Some(self.document(&text)))
     }
 
-    /// The same with the envelope of the document given.
+    /// Returns a valid assignment with the given document envelope.
     fn enclosing(&self, document: Option<Envelope>) -> String {
         with(self.sign(&self.assigned(&self.text())), document)
     }
 
-    /// The same with the envelope of the assignment given.
+    /// Returns a message whose assignment is signed by `sign`.
     fn assigned_by(&self, sign: impl FnOnce(Envelope) -> Envelope) -> String {
         let text = self.text();
         with(sign(self.assigned(&text).to_envelope()), Some(self.document(&text)))
     }
 
-    /// A document of any bytes.
+    /// Returns a message whose document is arbitrary bytes.
     fn bytes(&self, bytes: Vec<u8>) -> String {
         let mut assignment = self.assigned("");
         if let Some(document) = &mut assignment.document {
@@ -130,7 +127,7 @@ fn tls(url: &str, ca: &std::path::Path) -> String {
 const NOT_CONNECTED: Becomes = Becomes::Tried(&["not-connected"]);
 const NOT_ACKNOWLEDGED: Becomes = Becomes::Tried(&["not-acknowledged"]);
 const COMMITTED: Becomes = Becomes::Tried(&["committed"]);
-/// Whichever cluster is looked at first.
+/// The outcome depends on which cluster is tried first.
 const EITHER: Becomes = Becomes::Tried(&["committed", "not-connected"]);
 
 fn document(name: &'static str, text: fn(&Places) -> String, becomes: Becomes) -> Entry {
@@ -141,7 +138,7 @@ fn message(name: &'static str, make: fn(&Maker<'_>) -> String, becomes: Becomes)
     Entry { name, push: Push::Message(make), becomes, swallows: false }
 }
 
-/// All of them. What takes longest comes first.
+/// Returns all entries, slowest first.
 pub fn all() -> Vec<Entry> {
     [
         unreachable(),
@@ -161,7 +158,7 @@ pub fn all() -> Vec<Entry> {
     .collect()
 }
 
-/// Another Pulsar, or none.
+/// Documents that name a wrong or unreachable Pulsar.
 fn unreachable() -> Vec<Entry> {
     vec![
         document("wrong-port", |_| uplink("pulsar://127.0.0.1:9"), NOT_CONNECTED),
@@ -189,7 +186,7 @@ fn unreachable() -> Vec<Entry> {
     ]
 }
 
-const REFUSED_KEY: Becomes = Becomes::Rejected("is the gateway's own");
+const REFUSED_KEY: Becomes = Becomes::Rejected("is a local setting");
 
 /// Certificates and tokens.
 fn credentials() -> Vec<Entry> {
@@ -272,13 +269,13 @@ fn lanes() -> Vec<Entry> {
         document(
             "no-lane-for-the-rest",
             |_| "[[lane]]\nname = \"telemetry\"\ntypes = [\"a\"]\n".into(),
-            Becomes::Rejected("no lane takes what the others leave"),
+            Becomes::Rejected("no lane receives the remaining event types"),
         ),
         document("lane-is-no-table", |_| "lane = 7\n".into(), Becomes::Rejected("lane")),
     ]
 }
 
-/// Numbers at their end or beyond it.
+/// Documents with values at or beyond their limits.
 fn limits() -> Vec<Entry> {
     vec![
         document("batch-of-one-event", |_| "[uplink]\nbatch_events = 1\n".into(), COMMITTED),
@@ -323,7 +320,7 @@ fn limits() -> Vec<Entry> {
     ]
 }
 
-/// What devices may do, and where it goes.
+/// Documents that change ingest and routing.
 fn ways_in() -> Vec<Entry> {
     let swallows = |entry| Entry { swallows: true, ..entry };
     vec![
@@ -367,15 +364,15 @@ fn ways_in() -> Vec<Entry> {
     ]
 }
 
-/// Limits and rules of the ways in: devices may be refused by them, and wait; the gateway is not stranded.
+/// Documents with ingest limits and access rules. They may lock out devices, but must not strand the gateway.
 fn doors() -> Vec<Entry> {
-    // After a kill near the end of the time nobody may have come to be refused.
+    // After a kill late in the trial, no device may have connected and been denied.
     const SHUT: Becomes = Becomes::Tried(&["unhealthy", "committed"]);
-    const RESTART: Becomes = Becomes::Rejected("without a restart");
+    const RESTART: Becomes = Becomes::Rejected("need a restart");
     vec![
-        document("rate-of-0", |_| "[identity]\nmax_events = 0\ntotal_events = 0\n".into(), COMMITTED),
-        document("rate-of-1", |_| "[identity]\nmax_events = 1\ntotal_events = 1\n".into(), COMMITTED),
-        document("one-byte-a-second", |_| "[identity]\nmax_bytes = \"1B\"\ntotal_bytes = \"1B\"\n".into(), SHUT),
+        document("rate-of-0", |_| "[identity]\nmax_events_per_second = 0\ntotal_events_per_second = 0\n".into(), COMMITTED),
+        document("rate-of-1", |_| "[identity]\nmax_events_per_second = 1\ntotal_events_per_second = 1\n".into(), COMMITTED),
+        document("one-byte-a-second", |_| "[identity]\nmax_bytes_per_second = \"1B\"\ntotal_bytes_per_second = \"1B\"\n".into(), SHUT),
         document("one-connection", |_| "[identity]\nmax_connections = 1\n".into(), COMMITTED),
         document(
             "refuses-every-device",
@@ -419,7 +416,7 @@ fn doors() -> Vec<Entry> {
     ]
 }
 
-/// What is the gateway's own.
+/// Documents that set local-only keys.
 fn own() -> Vec<Entry> {
     vec![
         document("another-tenant", |_| "[uplink]\ntenant = \"elsewhere\"\n".into(), REFUSED_KEY),
@@ -431,7 +428,7 @@ fn own() -> Vec<Entry> {
             REFUSED_KEY,
         ),
         document("no-keys-at-all", |_| "[downlink]\ncontroller_keys = []\n".into(), REFUSED_KEY),
-        document("confirm-for-ever", |_| "[downlink]\nconfirm = \"1h\"\n".into(), REFUSED_KEY),
+        document("confirm-for-ever", |_| "[downlink]\ntrial_timeout = \"1h\"\n".into(), REFUSED_KEY),
         document("health-command", |_| "[downlink]\nhealth_command = [\"/bin/sh\"]\n".into(), REFUSED_KEY),
         document("port-in-use", |p| format!("[http]\nlisten = \"{}\"\n", p.taken), REFUSED_KEY),
         document("mqtt-off", |_| "[mqtt]\nlisten = \"off\"\n".into(), REFUSED_KEY),
@@ -440,7 +437,7 @@ fn own() -> Vec<Entry> {
 
 const UNREADABLE: &str = "document-unreadable";
 
-/// Documents that are no documents.
+/// Malformed documents.
 fn texts() -> Vec<Entry> {
     vec![
         document("unknown-key", |_| "[uplink]\nretry_mux = \"1s\"\n".into(), Becomes::Rejected("retry_mux")),
@@ -475,7 +472,7 @@ fn texts() -> Vec<Entry> {
     ]
 }
 
-/// What nobody may sign.
+/// Messages with missing or invalid signatures.
 fn signatures() -> Vec<Entry> {
     vec![
         message("no-message", |m| format!("assignment {} or so", m.number), Becomes::Refused("no-message")),
@@ -532,7 +529,7 @@ fn altered(m: &Maker<'_>) -> String {
     message.to_string()
 }
 
-/// It would take the controller's key away. The rest of the message is in order.
+/// Returns a valid message with an untrusted keyring that would revoke the controller's key.
 fn keyring_by_a_stranger(m: &Maker<'_>) -> String {
     let keyring = Keyring {
         version: m.number,
@@ -546,7 +543,7 @@ fn keyring_by_a_stranger(m: &Maker<'_>) -> String {
     Message { keyring: Some(keyring.to_envelope().signed_by(&key(9))), assignment, document }.encode()
 }
 
-/// What does not belong to this gateway or to this time.
+/// Assignments for another gateway, or with a stale number or time.
 fn numbers() -> Vec<Entry> {
     vec![
         message("for-another-node", |m| m.assigning(|a| a.node = "another".into()), Becomes::Refused("foreign-node")),
@@ -582,7 +579,7 @@ fn numbers() -> Vec<Entry> {
     ]
 }
 
-/// Two at once: the second counts.
+/// Two messages in quick succession, of which the second wins.
 fn pairs() -> Vec<Entry> {
     let two = |name, push, becomes| Entry { name, push: Push::Two(push), becomes, swallows: false };
     vec![

@@ -1,11 +1,13 @@
-//! A library of hostile configurations, each pushed to a real gateway through a real broker while devices send events, with
-//! kill -9 meanwhile: no gateway is stranded, each verdict is reported with its reason, and no acknowledged event is lost
-//! or doubled.
+//! Pushes hostile configurations to real gateways under load and kill -9. No gateway may be stranded, each outcome must
+//! be reported with its reason, and no acknowledged event may be lost or duplicated.
 //!
-//! Each entry is killed once at a random moment. `TIDEGATE_TEST_HOSTILE=1 cargo test --test end_to_end hostile_configs -- --nocapture`
-//! is the whole campaign: each entry at every step of its trial (each change of the trial's files), at two random moments, after
-//! its report, and without a kill; with 2 all of it twice, and so on. `TIDEGATE_TEST_HOSTILE_GATEWAYS` says how many run
-//! at once, `TIDEGATE_TEST_HOSTILE_ONLY=lane` takes the entries with that in their names. A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of kills.
+//! By default each entry gets one kill at a random moment.
+//! `TIDEGATE_TEST_HOSTILE=1 cargo test --test end_to_end hostile_configs -- --nocapture`
+//! runs the full campaign: a kill at each change of the trial's files, at two random
+//! moments, after the report, and no kill. A higher value repeats the campaign.
+//!
+//! `TIDEGATE_TEST_HOSTILE_GATEWAYS` sets the number of concurrent gateways, and `TIDEGATE_TEST_HOSTILE_ONLY=lane`
+//! filters entries by name. A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of kills.
 
 mod campaign;
 mod library;

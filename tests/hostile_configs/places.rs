@@ -1,5 +1,5 @@
-//! Where hostile configurations send a gateway: our broker with all its doors, another cluster, a host that drops what it
-//! gets, one that says nothing; and the files that they name.
+//! Endpoints and files that hostile configurations refer to: our broker, another cluster, a host that drops packets and
+//! one that never responds.
 
 use std::path::{Path, PathBuf};
 
@@ -12,18 +12,17 @@ use crate::support::certificates::certificates;
 use crate::support::ports::free_ports;
 use crate::support::provision;
 
-/// For these tests only, and so is the other one.
+/// This key and the next are for tests only.
 const SIGNING_KEY: &str = "bm90IGEgc2VjcmV0LCBidXQgbG9uZyBlbm91Z2ggZm9yIEhTMjU2IHRvIHRha2U=";
 const OTHER_SIGNING_KEY: &str = "YW5vdGhlciBvbmUsIHdoaWNoIHRoZSBicm9rZXIgaGFzIG5ldmVyIHNlZW4gYXQgYWxs";
 
-/// Everything a document can name.
 pub struct Places {
     pub broker: Broker,
-    /// It has the tenant and its topics, and nobody writes to the inboxes there.
+    /// A cluster with the same tenant and topics, but empty inboxes.
     pub other_cluster: Broker,
-    /// SYNs are dropped there.
+    /// An address that drops SYNs.
     pub black_hole: String,
-    /// It takes connections and says nothing.
+    /// An address that accepts connections and never responds.
     pub mute: String,
     /// A port that is taken.
     pub taken: String,
@@ -33,7 +32,7 @@ pub struct Places {
 }
 
 impl Places {
-    /// Two brokers with `tenant`; ours wants no token, but a token must be right.
+    /// Starts two brokers with `tenant`. Ours allows anonymous clients, but rejects invalid tokens.
     pub async fn start(tenant: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let tls = certificates(dir.path(), &["localhost"]);
@@ -75,37 +74,37 @@ impl Places {
         }
     }
 
-    /// The authority of our broker's certificate.
+    /// Returns the path of our broker's CA certificate.
     pub fn ca(&self) -> PathBuf {
         self.file("ca.pem")
     }
 
-    /// A file of the directory, or one that is not there.
+    /// Returns a path in the directory; the file need not exist.
     pub fn file(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// `pulsar+ssl://` at the port where our broker speaks plainly.
+    /// Returns a `pulsar+ssl://` URL for our broker's plain port.
     pub fn tls_at_plain_port(&self) -> String {
         self.broker.service_url().replace("pulsar://127.0.0.1", "pulsar+ssl://localhost")
     }
 
-    /// The reverse.
+    /// Returns a `pulsar://` URL for our broker's TLS port.
     pub fn plain_at_tls_port(&self) -> String {
         self.broker.tls_url().replace("pulsar+ssl://localhost", "pulsar://127.0.0.1")
     }
 
-    /// A token that our broker takes for `seconds`, which may be in the past.
+    /// Returns a token for our broker that expires in `seconds`, which may be negative.
     pub fn token(&self, seconds: i64) -> String {
         token(SIGNING_KEY, seconds)
     }
 
-    /// A token that it does not take.
+    /// Returns a token signed with a key that our broker does not know.
     pub fn foreign_token(&self) -> String {
         token(OTHER_SIGNING_KEY, 3600)
     }
 
-    /// Where things can be looked at after a failure.
+    /// Returns the directory to inspect after a failure.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -117,7 +116,7 @@ fn token(key: &str, seconds: i64) -> String {
     jsonwebtoken::encode(&Header::default(), &claims, &key).unwrap()
 }
 
-/// A listener whose queue is full: Linux drops further SYNs, as a firewall does that says nothing.
+/// Returns a listener with a full accept queue. Linux then drops further SYNs, like a silent firewall.
 async fn black_hole() -> (TcpListener, Vec<TcpStream>) {
     let [port] = free_ports();
     let socket = TcpSocket::new_v4().unwrap();

@@ -1,4 +1,4 @@
-//! One gateway under attack: its devices, what is in its directory of pushed configuration, and the kill.
+//! Helpers for one gateway under attack: its devices, and a watcher for its pushed configuration files.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,10 +15,10 @@ use crate::support::witness::Seen;
 /// Every file whose change is a step of a trial.
 const FILES: [&str; 5] = ["accepted", "keyring", "slot-a", "slot-b", "trial"];
 
-/// Events of a node's devices a second, by HTTP and by MQTT each: many nodes share this machine.
+/// Events per second for each of HTTP and MQTT; low because many gateways share this machine.
 const RATE: u64 = 8;
 
-/// The steps of a trial as the disk shows them: how often one of its files was replaced.
+/// Counts the steps of a trial by watching its files being replaced.
 pub struct Steps {
     dir: PathBuf,
     seen: BTreeMap<&'static str, (u64, i64, i64)>,
@@ -26,7 +26,6 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// From now on.
     pub fn of(node: &Node) -> Self {
         let mut steps = Self { dir: node.pushed(), seen: BTreeMap::new(), count: 0 };
         steps.look();
@@ -34,7 +33,7 @@ impl Steps {
         steps
     }
 
-    /// Counts what has changed since.
+    /// Adds the changes since the last call and returns the total.
     pub fn look(&mut self) -> u32 {
         for name in FILES {
             let Ok(file) = std::fs::metadata(self.dir.join(name)) else { continue };
@@ -53,20 +52,20 @@ pub struct Devices {
     mqtt: Fleet,
 }
 
-/// What they were promised.
+/// Events that the gateway acknowledged to its devices.
 pub struct Promised {
     posted: BTreeMap<String, u32>,
     mqtt: mqtt_fleet::Ledger,
 }
 
-/// What became of it.
+/// Delivery counts of the acknowledged events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub acknowledged: u64,
     pub lost: u64,
     pub duplicates: u64,
     pub altered: u64,
-    /// Sequence numbers of the gateway that are nowhere, or twice.
+    /// Number of missing or repeated sequence numbers.
     pub gaps: u64,
 }
 
@@ -106,8 +105,8 @@ impl Promised {
         })
     }
 
-    /// Compares with what `node` has in Pulsar. Of MQTT with QoS 1 one that was not answered may come twice, and then
-    /// the device has sent it twice. `swallows`: MQTT was told to stay here.
+    /// Compares the acknowledged events with those of `node` in Pulsar. Duplicates of unanswered QoS 1 messages are
+    /// allowed, because the device resent them. `swallows` means that MQTT messages were configured to stay local.
     pub fn judge(&self, node: &str, seen: &[Seen], swallows: bool) -> Counts {
         let of_node = format!("{node}.");
         let mine: Vec<&Seen> = seen.iter().filter(|seen| seen.stream.starts_with(&of_node)).collect();
@@ -151,7 +150,7 @@ impl Promised {
     }
 }
 
-/// Posts one event after the other, and each again until it is accepted, whatever the answer was.
+/// Posts events one by one, retrying each until it is accepted.
 struct Poster {
     stop: Arc<AtomicBool>,
     accepted: Arc<Mutex<BTreeMap<String, u32>>>,
@@ -201,11 +200,11 @@ impl Poster {
     }
 }
 
-/// What a gateway trusts besides the usual keys: one that it trusts no more.
+/// Returns a local configuration that lists `retired` as both trusted and revoked.
 pub fn own_file(trusted: &str, retired: &tidegate_fleet::artefact::SecretKey, url: &str, tenant: &str) -> String {
     let key = retired.public();
-    let artefact = format!("artefact_keys = [\"{key}\", ");
-    let trusted = trusted.replace("artefact_keys = [", &artefact);
+    let artefact = format!("artifact_keys = [\"{key}\", ");
+    let trusted = trusted.replace("artifact_keys = [", &artefact);
     format!("{trusted}revoked = [\"{}\"]\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n", key.id())
 }
 

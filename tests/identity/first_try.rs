@@ -1,5 +1,5 @@
-//! From nothing to devices that post over HTTPS and publish over MQTT with TLS: with the commands that `tidegate keys` and
-//! `tidegate devices` print, and other people's clients.
+//! Tests first-time setup of HTTPS and MQTT over TLS, using the commands that `tidegate keys` and `tidegate devices`
+//! print and third-party clients.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,7 +13,7 @@ use crate::support::outbox::events_in;
 use crate::support::ports::free_port;
 use crate::support::process::run;
 
-/// The gateway, set up by the file and, where a test needs it otherwise, by the environment.
+/// A gateway process configured by a file, with overrides from the environment.
 struct Edge(Child);
 
 impl Edge {
@@ -49,7 +49,7 @@ impl Drop for Edge {
     }
 }
 
-/// Runs a client; its exit code and what it printed.
+/// Runs a client and returns whether it succeeded, and its output.
 fn client(program: &str, args: &[&str]) -> (bool, String) {
     let out = Command::new(program).args(args).stdin(Stdio::null()).output().unwrap();
     let said = [out.stdout, out.stderr].concat();
@@ -72,8 +72,8 @@ async fn from_nothing_to_devices_with_token_and_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let (tls, config) = (dir.path().join("tls"), dir.path().join("edge.toml"));
     let said = tidegate(&["keys", "server", "--name", "localhost", "--dir", text(&tls)]);
-    // What it says is what is used, but for the ports.
-    let sections = &said[said.find("[tls]").unwrap()..said.find("Make a device").unwrap()];
+    // Use the printed configuration, changing only the ports.
+    let sections = &said[said.find("[tls]").unwrap()..said.find("Add a device").unwrap()];
     let (https, mqtts) = (free_port(), free_port());
     let sections = sections.replace("0.0.0.0:8843", &format!("127.0.0.1:{https}"));
     fs::write(&config, sections.replace("0.0.0.0:8883", &format!("127.0.0.1:{mqtts}"))).unwrap();
@@ -131,11 +131,11 @@ fn many_at_once_edit_the_devices_file_and_nothing_is_lost() {
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o640);
     let rotated = tidegate(&["devices", "rotate", "d3", "--file", text(&file)]);
     assert!(tidegate(&["devices", "list", "--file", text(&file)]).contains("2 tokens"));
-    tidegate(&["devices", "rotate", "d3", "--finish", "--file", text(&file)]);
+    tidegate(&["devices", "rotate", "d3", "--revoke-old", "--file", text(&file)]);
     tidegate(&["devices", "disable", "d4", "--file", text(&file)]);
     tidegate(&["devices", "remove", "d5", "--file", text(&file)]);
     let listed = tidegate(&["devices", "list", "--file", text(&file)]);
-    // What was removed keeps an entry, or its certificate would let it in.
+    // A removed device keeps an entry; otherwise its certificate would still be accepted.
     let states = ["enabled", "disabled", "removed"].map(|state| listed.matches(state).count());
     assert!(states == [14, 1, 1] && !listed.contains("2 tokens"), "{listed}");
     assert!(!fs::read_to_string(&file).unwrap().contains(&rotated));
@@ -149,14 +149,14 @@ fn mistakes_are_named_with_the_way_out_and_code_64() {
     let (file, tls) = (text(&file), text(&tls));
     tidegate(&["devices", "add", "a", "--file", file]);
     for (args, said) in [
-        (vec!["devices", "add", "a", "--file", file], "there is a device \"a\" already"),
-        (vec!["devices", "add", "+", "--file", file], "name: write 1 to 256 bytes"),
-        (vec!["devices", "remove", "b", "--file", file], "there is no device \"b\""),
-        (vec!["devices", "list"], "give --file FILE"),
+        (vec!["devices", "add", "a", "--file", file], "the device \"a\" already exists"),
+        (vec!["devices", "add", "+", "--file", file], "name: must be 1 to 256 bytes"),
+        (vec!["devices", "remove", "b", "--file", file], "unknown device \"b\""),
+        (vec!["devices", "list"], "pass --file FILE"),
         (vec!["devices", "add", "b", "--token", "--password", "--file", file], "cannot be used with"),
         (vec!["keys", "server", "--dir", tls], "at least one --name or --ip"),
         (vec!["keys", "device", "a", "--dir", tls], "tidegate keys server"),
-        (vec!["keys", "list", "--dir", tls], "cannot be read"),
+        (vec!["keys", "list", "--dir", tls], "cannot read"),
     ] {
         let (code, out, err) = run(Path::new(BINARY), &args);
         assert!(code == 64 && out.is_empty() && err.contains(said), "{args:?}: {code} {err}");

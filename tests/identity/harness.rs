@@ -1,4 +1,4 @@
-//! A gateway that knows its devices, on every port that it has, and clients that show what they are told to.
+//! Test harness: a gateway with device authentication on all its listeners, and clients with configurable credentials.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -23,23 +23,23 @@ use crate::support::process::{Tidegate, run};
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
-/// Whatever is waited for.
+/// Timeout for every wait.
 pub const SOON: Duration = Duration::from_secs(60);
 
-/// The gateway.
+/// A running gateway and its listener addresses.
 pub struct Site {
     pub process: Tidegate,
     pub https: SocketAddr,
     pub mqtt: SocketAddr,
     pub mqtts: SocketAddr,
     pub wss: SocketAddr,
-    /// Whom clients trust; by default the authority that the gateway takes devices' certificates of.
+    /// CA certificate that clients trust; defaults to the CA for device certificates.
     pub trusted: Option<PathBuf>,
     dir: tempfile::TempDir,
 }
 
 impl Site {
-    /// With these entries of `[identity]`, this devices file, and more sections.
+    /// Starts a gateway with these `[identity]` keys, this devices file and additional sections.
     pub fn start(identity: &str, devices: &str, more: &str) -> Self {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let dir = tempfile::tempdir().unwrap();
@@ -63,7 +63,7 @@ impl Site {
         Self { process, https, mqtt, mqtts, wss, trusted: None, dir }
     }
 
-    /// The same where devices must be known.
+    /// Starts a gateway that requires authentication.
     pub fn required(devices: &str) -> Self {
         Self::start("mode = \"required\"", devices, "")
     }
@@ -72,24 +72,24 @@ impl Site {
         self.dir.path().join(name)
     }
 
-    /// `tidegate devices` on its file.
+    /// Runs `tidegate devices` on the gateway's devices file.
     pub fn devices(&self, args: &[&str]) -> String {
         let file = self.path("devices.toml");
         tidegate(&[&["devices"], args, &["--file", text(&file)]].concat())
     }
 
-    /// Another devices file is in force when this returns.
+    /// Replaces the devices file and waits until it is in effect.
     pub fn write_devices(&mut self, devices: &str) {
         let place = self.path("devices.new");
         fs::write(&place, devices).unwrap();
         fs::rename(place, self.path("devices.toml")).unwrap();
-        self.reload("the devices file was read again");
+        self.reload("reloaded the devices file");
     }
 
-    /// SIGHUP; returns when the log says so of a reading that has begun after this call.
+    /// Sends SIGHUP and waits until a reload that started after this call has logged `said`.
     pub fn reload(&mut self, said: &str) {
         let times = |process: &Tidegate| process.log().matches(said).count();
-        // Twice: files are also read without being asked, and the first time can be one that had begun before.
+        // Twice, because the first log line may come from a periodic reload that started earlier.
         for _ in 0..2 {
             let before = times(&self.process);
             self.process.signal("HUP");
@@ -97,19 +97,19 @@ impl Site {
         }
     }
 
-    /// The log of refusals, once it has a line that `wanted` accepts.
+    /// Waits until the audit log has a line that satisfies `wanted`, and returns all lines.
     pub fn refusals(&mut self, what: &str, wanted: impl Fn(&Value) -> bool) -> Vec<Value> {
         let file = self.path("data/audit/refusals.ndjson");
         let read = || -> Vec<Value> {
             let text = fs::read_to_string(&file).unwrap_or_default();
-            // Each start of the gateway begins a new line, for a crash may have cut the last one.
+            // Each start writes a newline, because a crash may have truncated the last line.
             text.lines().filter(|line| !line.is_empty()).map(|line| serde_json::from_str(line).unwrap()).collect()
         };
         self.process.wait_for(&format!("to write down {what}; {:?}", read()), SOON, |_| read().iter().any(&wanted));
         read()
     }
 
-    /// A line in the log of refusals says this.
+    /// Asserts that the audit log has a matching line.
     pub fn was_refused(&mut self, reason: &str, device: &str, what: &str) {
         let all = self.refusals(&format!("{reason} of {device:?}: {what}"), |line| {
             line["reason"] == reason && line["device"].as_str().unwrap_or_default() == device
@@ -127,12 +127,11 @@ impl Site {
         self.process.url().strip_prefix("http://").unwrap().parse().unwrap()
     }
 
-    /// An HTTP connection.
     pub async fn connect(&self) -> Http {
         Http::over(TcpStream::connect(self.http()).await.unwrap())
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     pub async fn call(&self, head: &str, credential: &str, body: &str) -> Answer {
         self.connect().await.call(head, credential, body).await
     }
@@ -142,24 +141,24 @@ impl Site {
         self.call(&format!("POST /v1/devices/{device}/events"), credential, "{}").await
     }
 
-    /// An MQTT client by TCP that gets in.
+    /// Connects an MQTT client over TCP and expects success.
     pub async fn client(&self, options: Options) -> Client {
         Client::connect(self.mqtt, options).await
     }
 
-    /// What CONNACK says.
+    /// Connects and returns the CONNACK reason code.
     pub async fn connack(&self, options: Options) -> u8 {
         let stream = TcpStream::connect(self.mqtt).await.unwrap();
         connack(stream, options).await
     }
 
-    /// A device's certificate and key: their files.
+    /// Issues a device certificate and returns the paths of the certificate and key.
     pub fn certificate(&self, device: &str) -> [PathBuf; 2] {
         tidegate(&["keys", "device", device, "--dir", text(&self.path("tls"))]);
         [self.path(&format!("tls/{device}.pem")), self.path(&format!("tls/{device}.key"))]
     }
 
-    /// TLS to `address`, with a certificate if one is given.
+    /// Connects with TLS, optionally with a client certificate.
     pub async fn tls(&self, address: SocketAddr, certificate: Option<&[PathBuf; 2]>) -> TlsStream<TcpStream> {
         self.try_tls(address, certificate).await.unwrap()
     }
@@ -197,7 +196,7 @@ pub fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// An entry of the devices file, whose token is the name backwards.
+/// Returns a devices file entry whose token is the reversed name.
 pub fn device(name: &str, more: &str) -> String {
     let hash = verify::hex(&verify::token_hash(token(name).as_bytes()));
     format!("[[device]]\nname = \"{name}\"\ntoken_sha256 = [\"{hash}\"]\n{more}\n\n")
@@ -208,7 +207,7 @@ pub fn token(name: &str) -> String {
     format!("tgd_{}", name.chars().rev().collect::<String>())
 }
 
-/// The header that shows it.
+/// Returns the authorization header with the device's token.
 pub fn bearer(name: &str) -> String {
     format!("authorization: Bearer {}\r\n", token(name))
 }
@@ -222,7 +221,7 @@ pub fn with_password(options: Options, user: &str, password: &str) -> Options {
     Options { user: Some(user.to_owned()), password: Some(password.as_bytes().to_vec()), ..options }
 }
 
-/// What CONNACK says on `stream`.
+/// Sends CONNECT on `stream` and returns the CONNACK reason code.
 pub async fn connack(stream: impl Bytes + 'static, options: Options) -> u8 {
     let mut client = Client::raw(stream, options.v5);
     client.write(&options.bytes()).await;
@@ -232,7 +231,7 @@ pub async fn connack(stream: impl Bytes + 'static, options: Options) -> u8 {
     }
 }
 
-/// The reason that PUBACK gives.
+/// Publishes with QoS 1 and returns the PUBACK reason code.
 pub async fn publish(client: &mut Client, topic: &str, payload: &str) -> u8 {
     let sent = client.publish(topic, payload, 1).await;
     match client.next().await {
@@ -241,7 +240,7 @@ pub async fn publish(client: &mut Client, topic: &str, payload: &str) -> u8 {
     }
 }
 
-/// The reason that SUBACK gives; 5.0.
+/// Subscribes with MQTT 5.0 and returns the SUBACK reason code.
 pub async fn subscribe(client: &mut Client, filter: &str) -> u8 {
     let body = [&[0, 77, 0][..], &mqtt::text(filter), &[1]].concat();
     client.write(&mqtt::packet(0x82, &body)).await;
@@ -251,7 +250,7 @@ pub async fn subscribe(client: &mut Client, filter: &str) -> u8 {
     }
 }
 
-/// An HTTP connection that stays.
+/// A persistent HTTP connection.
 pub struct Http {
     stream: Box<dyn Bytes>,
     read: Vec<u8>,
@@ -271,7 +270,7 @@ impl Answer {
         line.unwrap_or_else(|| panic!("no Retry-After: {self:?}")).parse().unwrap()
     }
 
-    /// What a problem document says.
+    /// Returns the status and the slug of the problem document.
     pub fn problem(&self) -> (u16, String) {
         let document: Value = serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {self:?}"));
         (self.status, document["type"].as_str().unwrap().strip_prefix("urn:tidegate:problem:").unwrap().to_owned())
@@ -297,7 +296,7 @@ impl Http {
         self.answer().await
     }
 
-    /// The next answer, if its length is said.
+    /// Reads the next response, which must have a Content-Length.
     pub async fn answer(&mut self) -> Answer {
         let head = self.until("\r\n\r\n").await.to_lowercase();
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
@@ -310,7 +309,7 @@ impl Http {
         Answer { status, head, body }
     }
 
-    /// Reads up to and with `end`.
+    /// Reads up to and including `end`.
     pub async fn until(&mut self, end: &str) -> String {
         loop {
             if let Some(at) = self.read.windows(end.len()).position(|window| window == end.as_bytes()) {
@@ -321,14 +320,13 @@ impl Http {
         }
     }
 
-    /// `false`: the other side has closed.
+    /// Reads more bytes; returns `false` if the peer has closed.
     async fn more(&mut self) -> bool {
         let read = timeout(PATIENCE, self.stream.read_buf(&mut self.read)).await.expect("something in time");
         read.is_ok_and(|n| n > 0)
     }
 }
 
-/// Waits until `done`.
 pub async fn eventually(what: &str, mut done: impl AsyncFnMut() -> bool) {
     let begun = Instant::now();
     while !done().await {

@@ -1,4 +1,4 @@
-//! HTTP: every kind of credential, and that a device speaks for itself alone.
+//! Tests every kind of HTTP credential, and that a device can only send events as itself.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,7 @@ use tidegate_edge::ingest::identity::verify;
 use super::harness::{Http, Site, bearer, device, subscribe, token};
 use crate::support::mqtt::{Options, Reply};
 
-/// In this many seconds.
+/// Returns the Unix time `seconds` from now.
 fn at(seconds: i64) -> i64 {
     chrono::Utc::now().timestamp() + seconds
 }
@@ -33,7 +33,6 @@ pub fn site() -> (Site, rcgen::KeyPair) {
     (Site::start(&identity, &devices, ""), key)
 }
 
-/// A JSON web token.
 pub fn jwt(key: &rcgen::KeyPair, device: &str, expires_s: i64) -> String {
     let key = EncodingKey::from_ec_pem(key.serialize_pem().as_bytes()).unwrap();
     encode(&Header::new(Algorithm::ES256), &json!({ "sub": device, "exp": expires_s }), &key).unwrap()
@@ -56,12 +55,12 @@ async fn every_kind_of_credential_is_the_device_and_nobody_else() {
     let certificate = site.certificate("shown");
     let mut https = Http::over(site.tls(site.https, Some(&certificate)).await);
     assert_eq!(https.call("POST /v1/devices/shown/events", "", "{}").await.status, 202);
-    // What is shown wins over the certificate of the connection.
+    // Explicit credentials take precedence over the client certificate.
     assert_eq!(https.call("POST /v1/devices/press-7/events", &bearer("press-7"), "{}").await.status, 202);
     assert_eq!(https.call("POST /v1/devices/typed/events", "", "{}").await.status, 403);
     let wrong_key = rcgen::KeyPair::generate().unwrap();
     for (shown, status) in [
-        // First, for of those whom nobody knows one is written down in ten seconds.
+        // Must come first: only one unknown name is logged per ten seconds.
         (basic("nobody", "open sesame"), 401),
         (String::new(), 401),
         (bearer("press-8"), 401),
@@ -95,7 +94,7 @@ async fn a_device_speaks_for_itself_whatever_the_event_says() {
         let structured = format!("{shown}content-type: application/cloudevents+json\r\n");
         let answer = site.call("POST /v1/events", &structured, &event(subject).to_string()).await;
         assert_eq!(answer.status, status, "{subject}: {answer:?}");
-        // Inside of a batch it is no better.
+        // The same applies inside a batch.
         let batch = format!("{shown}content-type: application/cloudevents-batch+json\r\n");
         let two = json!([event("press-7"), event(subject)]).to_string();
         assert_eq!(site.call("POST /v1/events", &batch, &two).await.status, status, "{subject}");
@@ -129,7 +128,7 @@ async fn in_open_mode_everybody_may_but_nobody_is_a_device_without_its_secret() 
     assert_eq!(site.post("press-7", &bearer("press-7")).await.status, 202);
     assert_eq!(site.post("press-7", &basic("press-7", "wrong")).await.status, 401, "it claims to be a device");
     assert_eq!(site.status()["identity"]["mode"], "open");
-    // What is denied is denied by its name, and left out of what a wider filter brings: at once, retained, shared.
+    // A denied filter is rejected, and its topics are excluded from wider filters: live, retained and shared.
     let mut publisher = site.client(Options::new("p")).await;
     let secret = publisher.retain("secret/kept", "s").await;
     publisher.puback(secret).await;

@@ -1,4 +1,4 @@
-//! Who comes in, as whom, and what each may do, with the real binary: by HTTP, MQTT and TLS, while files change.
+//! Tests authentication and authorization over HTTP, MQTT and TLS with the real binary, including file reloads.
 
 mod first_try;
 mod harness;

@@ -1,4 +1,4 @@
-//! MQTT: every kind of credential, topics, sessions, and whose word a command is.
+//! Tests MQTT credentials, topic permissions, session ownership and the protection of command topics.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -47,7 +47,7 @@ async fn every_kind_of_credential_is_let_in_and_the_others_are_told_why() {
     site.was_refused("publish", "shown", "devices/typed/x");
 }
 
-/// CONNACK by WebSocket, opened by a program or for a page of `origin`.
+/// Connects over secure WebSocket, optionally with a browser's `origin`, and returns the CONNACK.
 async fn connack_by_wss(
     site: &Site,
     certificate: Option<&[PathBuf; 2]>,
@@ -72,7 +72,7 @@ async fn a_certificate_is_taken_over_secure_websocket_too() {
     assert_eq!(connack_by_wss(&site, Some(&certificate), None, Options::v311("w")).await, [0x20, 2, 0, 0]);
 }
 
-/// A browser opens WebSockets for any page, and shows its certificate for it.
+/// A browser opens WebSockets for any page, and presents its client certificate on them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_of_another_site_comes_in_only_with_a_credential_of_its_own() {
     let site = Site::start("mode = \"open\"", &device("a", ""), "");
@@ -112,7 +112,7 @@ async fn topics_and_wills_of_others_are_refused_and_written_down_and_sessions_ar
     site.was_refused("publish", "a", "devices/b/x");
     site.was_refused("subscribe", "a", "#");
     assert!(site.process.metric("tidegate_identity_refused_total{reason=\"subscribe\"}") >= 5.0);
-    // 3.1.1 has no word for it: it is dropped. To end the connection would bring it back, before all others.
+    // MQTT 3.1.1 has no error code, so the message is dropped. After a disconnect the client would resend it first.
     let mut old = site.client(with_token(Options::v311("b1"), "b")).await;
     old.publish_and_wait("devices/a/x", "1").await;
     site.was_refused("publish", "b", "devices/a/x");
@@ -124,7 +124,7 @@ async fn topics_and_wills_of_others_are_refused_and_written_down_and_sessions_ar
     a.ping().await;
 }
 
-/// A CloudEvent in 5.0 says itself whose it is: in the payload, or in user properties.
+/// In MQTT 5.0, a CloudEvent names its subject in the payload or in user properties.
 #[tokio::test(flavor = "multi_thread")]
 async fn by_mqtt_too_a_device_sends_events_as_itself_alone() {
     let mut site = Site::required(&(device("a", "speaks_for = [\"a-*\"]") + &device("b", "")));
@@ -149,7 +149,7 @@ async fn by_mqtt_too_a_device_sends_events_as_itself_alone() {
     site.was_refused("subject", "a", "b");
 }
 
-/// 3.1.1 has no word for it, and nobody is told with QoS 0: the event is kept, as one of its topic.
+/// MQTT 3.1.1 and QoS 0 cannot report a rejection, so the event is stored with its topic's subject.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_of_another_whose_sender_cannot_be_told_is_stored_as_one_of_its_topic() {
     let mapping = "[[mapping]]\ntopic = \"devices/#\"\npayload = \"cloudevents\"\n";
@@ -163,10 +163,10 @@ async fn an_event_of_another_whose_sender_cannot_be_told_is_stored_as_one_of_its
         |qos: u8| site.process.metric(&format!("tidegate_mqtt_messages_total{{qos=\"{qos}\",fate=\"upstream\"}}"));
     super::harness::eventually("both events to be stored", async || [stored(0), stored(1)] == [1.0, 1.0]).await;
     assert_eq!(site.process.get("/v1/devices?name=sensor").unwrap()["devices"], json!([]), "nothing is said for it");
-    site.was_refused("subject", "a", "sensor-1; a was taken, the topic's");
+    site.was_refused("subject", "a", "sensor-1; used the topic's subject a instead");
 }
 
-/// Everything that comes to somebody who watches all commands, until `last`.
+/// Collects the topics that `watcher` receives, up to `last`.
 async fn watched(watcher: &mut Client, last: &str) -> Vec<String> {
     let mut seen = Vec::new();
     loop {
@@ -207,7 +207,7 @@ async fn nobody_but_an_operator_gives_commands_by_any_way() {
             let id = client.retain(topic, "evil").await;
             assert!(matches!(client.next().await, Reply::Puback { id: got, reason: 0x87, .. } if got == id));
         }
-        // Not even by taking the gateway's own away.
+        // Clearing the gateway's retained command is denied too.
         let id = client.retain("devices/a/commands/c1", "").await;
         assert!(matches!(client.next().await, Reply::Puback { id: got, reason: 0x87, .. } if got == id));
         client.publish("devices/a/commands/evil", "evil", 0).await;
@@ -216,7 +216,7 @@ async fn nobody_but_an_operator_gives_commands_by_any_way() {
     let will = with_token(Options::new("a"), "a").will("devices/a/commands/evil", "evil");
     assert_eq!(site.connack(will).await, 0x87);
     site.was_refused("publish", "wide", "devices/a/commands/evil");
-    // Answers: each for itself.
+    // A device may only answer its own commands.
     let mut wide = site.client(with_token(Options::new("wide"), "wide")).await;
     assert_eq!(publish(&mut wide, "devices/a/commands/c1/result", "").await, 0x87);
     let state = |answer: super::harness::Answer| serde_json::from_str::<serde_json::Value>(&answer.body).unwrap();
@@ -226,7 +226,7 @@ async fn nobody_but_an_operator_gives_commands_by_any_way() {
     assert_eq!(publish(&mut a, "devices/a/commands/c1/result", "").await, 0);
     assert_eq!(state(site.call(path, &bearer("boss"), "").await)["state"], "done");
     assert_eq!(publish(&mut a, "devices/a/data", "1").await, 0, "all else is as ever");
-    // An operator may.
+    // An operator may publish commands.
     let mut boss = site.client(with_token(Options::new("boss"), "boss")).await;
     boss.publish_and_wait("devices/a/commands/last", "1").await;
     assert_eq!(
@@ -235,7 +235,7 @@ async fn nobody_but_an_operator_gives_commands_by_any_way() {
     );
 }
 
-/// What devices send by HTTP comes out on a topic that is made of what they say.
+/// HTTP events are republished on a topic built from device-controlled attributes.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_by_http_never_comes_out_as_a_command() {
     let devices = device("a", "") + &device("watcher", "subscribe = [\"devices/#\"]");
@@ -257,7 +257,7 @@ async fn an_event_by_http_never_comes_out_as_a_command() {
     assert_eq!(watched(&mut watcher, "devices/a/reading").await, ["devices/a/reading"]);
 }
 
-/// A device whose connection hangs comes back, though it may have one only.
+/// A device with a hung connection can reconnect even at its connection limit.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_has_so_many_connections_and_may_take_its_own_over() {
     let devices = device("a", "") + &device("b", "");
@@ -286,7 +286,7 @@ async fn an_address_that_guesses_waits_and_tokens_still_come_in() {
         assert_eq!(site.connack(guess(n)).await, 0x86);
     }
     let mut waited = Duration::ZERO;
-    // One second, then two, then four: until there is a wait that a request on this machine cannot miss.
+    // The lockout doubles from one second; continue until it is long enough to observe reliably.
     for n in 3.. {
         match site.connack(guess(n)).await {
             0x9F if waited > Duration::from_secs(4) => break,
@@ -307,7 +307,7 @@ async fn an_address_that_guesses_waits_and_tokens_still_come_in() {
     site.refusals("what was left out", |line| line["left_out"].as_u64().is_some());
 }
 
-/// Nobody else would tell why a client comes back again and again, or why a message of 3.1.1 is not there.
+/// Only the audit log explains why a client keeps reconnecting, or why an MQTT 3.1.1 message is missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_would_be_refused_each_time_is_in_the_log_of_refusals() {
     let mut site = Site::required(&(device("a", "") + &device("b", "")));
@@ -319,7 +319,7 @@ async fn what_would_be_refused_each_time_is_in_the_log_of_refusals() {
     site.was_refused(
         "no-event",
         "a",
-        "client \"z2m\", topic \"devices/a/list\": its packet has 5242903 bytes, the limit is 4194304; split the message, or \
+        "client \"z2m\", topic \"devices/a/list\": the packet has 5242903 bytes, the limit is 4194304; split the message, or \
          raise mqtt.max_packet",
     );
     let log = site.process.log();

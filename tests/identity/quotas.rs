@@ -1,4 +1,4 @@
-//! Rates of events and bytes, and the space on disk: who takes too much waits or is told, and nobody else notices.
+//! Tests event, byte and disk quotas: a device over its quota is throttled or rejected without affecting others.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use super::harness::{Answer, Http, SOON, Site, bearer, device, publish, with_tok
 use crate::support::mqtt::{Client, Options, Reply};
 use crate::support::process::Tidegate;
 
-/// Posts until it is told to wait.
+/// Posts until a request is rejected; returns the accepted count and the response.
 async fn until_told(http: &mut Http, name: &str, body: &str) -> (usize, Answer) {
     for sent in 0..10_000 {
         let answer = http.call(&format!("POST /v1/devices/{name}/events"), &bearer(name), body).await;
@@ -25,13 +25,13 @@ fn check_told(answer: &Answer, of_whom: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn by_http_too_much_is_refused_with_the_time_to_wait() {
-    let devices = device("few", "max_events = 3") + &device("small", "max_bytes = 1000") + &device("free", "");
+    let devices = device("few", "max_events_per_second = 3") + &device("small", "max_bytes_per_second = 1000") + &device("free", "");
     let mut site = Site::required(&devices);
     let mut http = site.connect().await;
     let (sent, told) = until_told(&mut http, "few", "{}").await;
     check_told(&told, "this device's events");
     assert!(sent >= 3, "a second's worth at once");
-    site.was_refused("quota", "few", "this device's events a second");
+    site.was_refused("quota", "few", "this device's events per second");
     let body = format!("\"{}\"", "x".repeat(598));
     let (sent, told) = until_told(&mut http, "small", &body).await;
     check_told(&told, "this device's bytes");
@@ -44,7 +44,7 @@ async fn by_http_too_much_is_refused_with_the_time_to_wait() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_devices_together_have_a_quota_too() {
     let devices = device("a", "") + &device("b", "");
-    let site = Site::start("mode = \"required\"\ntotal_events = 4", &devices, "");
+    let site = Site::start("mode = \"required\"\ntotal_events_per_second = 4", &devices, "");
     let mut http = site.connect().await;
     let (_, told) = until_told(&mut http, "a", "{}").await;
     check_told(&told, "all devices' events");
@@ -71,7 +71,7 @@ async fn a_device_that_fills_the_disk_leaves_room_for_others() {
     assert_eq!((&lane["largest_devices"][0]["name"], &lane["refusing"]), (&"loud".into(), &serde_json::Value::Null));
 }
 
-/// Publishes so many with QoS 1 at once, and returns what each PUBACK says.
+/// Pipelines `messages` QoS 1 messages and returns their PUBACK reason codes.
 async fn flood(client: &mut Client, name: &str, messages: u16) -> Vec<u8> {
     let mut all = Vec::new();
     for id in 1..=messages {
@@ -99,7 +99,7 @@ async fn flood(client: &mut Client, name: &str, messages: u16) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn by_mqtt_5_what_would_wait_too_long_is_told_and_the_connection_stays() {
-    let devices = device("few", "max_events = 5") + &device("free", "");
+    let devices = device("few", "max_events_per_second = 5") + &device("free", "");
     let mut site = Site::required(&devices);
     let mut free = site.client(with_token(Options::new("f"), "free")).await;
     let mut few = site.client(with_token(Options::new("c"), "few")).await;
@@ -109,7 +109,7 @@ async fn by_mqtt_5_what_would_wait_too_long_is_told_and_the_connection_stays() {
     assert_eq!(site.status()["lanes"][0]["last_seq"], taken, "what was refused was not stored");
     let counted = site.process.metric("tidegate_mqtt_refused_total{reason=\"quota\"}");
     assert!(counted as usize == 60 - taken, "{counted}");
-    site.was_refused("quota", "few", "this device's events a second");
+    site.was_refused("quota", "few", "this device's events per second");
     for _ in 0..100 {
         free.publish_and_wait("devices/free/x", "{}").await;
     }
@@ -121,7 +121,7 @@ async fn by_mqtt_5_what_would_wait_too_long_is_told_and_the_connection_stays() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn by_mqtt_3_who_sends_too_much_is_slowed_down_and_loses_nothing() {
-    let devices = device("few", "max_events = 20") + &device("free", "");
+    let devices = device("few", "max_events_per_second = 20") + &device("free", "");
     let site = Site::required(&devices);
     let mut free = site.client(with_token(Options::v311("f"), "free")).await;
     let mut few = site.client(with_token(Options::v311("c"), "few")).await;
@@ -132,16 +132,16 @@ async fn by_mqtt_3_who_sends_too_much_is_slowed_down_and_loses_nothing() {
         }
     });
     assert_eq!(reasons, [0; 100]);
-    // A second's worth at once, the rest at 20 a second.
+    // A burst of one second's quota, then 20 per second.
     assert!(begun.elapsed() >= Duration::from_millis(3900), "{:?}", begun.elapsed());
     assert_eq!(site.status()["lanes"][0]["last_seq"], 200);
 }
 
-/// All of it in short connections, each with one message that nobody acknowledges.
+/// Each connection sends a single unacknowledged message.
 #[tokio::test(flavor = "multi_thread")]
 async fn by_mqtt_who_connects_anew_for_each_message_is_slowed_down_and_loses_nothing() {
     const MESSAGES: u64 = 150;
-    let mut site = Site::start("mode = \"required\"\nmax_connections = 1", &device("few", "max_events = 50"), "");
+    let mut site = Site::start("mode = \"required\"\nmax_connections = 1", &device("few", "max_events_per_second = 50"), "");
     for n in 0..MESSAGES {
         let options = if n % 2 == 0 { Options::new("c") } else { Options::v311("c") };
         let mut client = site.client(with_token(options.will("devices/few/x", "gone"), "few")).await;

@@ -1,4 +1,5 @@
-//! The devices file changes under load: nobody but the changed device notices, and a bad file changes nothing.
+//! Tests reloads of the devices file under load: only changed devices are affected, and an invalid file changes
+//! nothing.
 
 use std::fs;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ async fn devices_that_do_not_change_never_notice_that_others_do() {
         let mut http = site.connect().await;
         let mqtt = site.mqtt;
         let (stop, sent) = (stop.clone(), sent.clone());
-        // Some come anew each time, and must never be told that they are unknown, whatever is being read just now.
+        // Some devices reconnect for each message, and must never be denied during a reload.
         let comes_anew = all.len() % 4 == 0;
         all.spawn(async move {
             let topic = format!("devices/{name}/x");
@@ -45,10 +46,10 @@ async fn devices_that_do_not_change_never_notice_that_others_do() {
         let before = sent.load(Ordering::Relaxed);
         let mut flip = site.client(with_token(Options::new("flip"), "flip")).await;
         site.devices(&["disable", "flip"]);
-        site.reload("the devices file was read again");
+        site.reload("reloaded the devices file");
         assert_eq!(flip.next().await, Reply::Disconnect { reason: 0x98 });
         site.devices(&["enable", "flip"]);
-        site.reload("the devices file was read again");
+        site.reload("reloaded the devices file");
         eventually("the others to go on", async || sent.load(Ordering::Relaxed) > before + 100).await;
     }
     stop.store(true, Ordering::Relaxed);
@@ -64,7 +65,7 @@ async fn a_bad_file_changes_nothing_and_is_said() {
     let mut site = Site::required(&device("a", ""));
     let mut client = site.client(with_token(Options::new("c"), "a")).await;
     fs::write(site.path("devices.toml"), "[[device]]\nnam = \"s3cret\"\n").unwrap();
-    site.reload("the devices stay as they were");
+    site.reload("keeping the previous list of devices");
     client.ping().await;
     let status = site.status();
     let error = status["identity"]["devices_file_error"].as_str().unwrap();
@@ -72,7 +73,7 @@ async fn a_bad_file_changes_nothing_and_is_said() {
     assert_eq!(status["identity"]["devices"], 1);
     assert_eq!(site.process.metric("tidegate_identity_file_bad{file=\"devices\"}") as u8, 1);
     fs::remove_file(site.path("devices.toml")).unwrap();
-    site.reload("the devices stay as they were");
+    site.reload("keeping the previous list of devices");
     assert_eq!(site.connack(with_token(Options::new("d"), "a")).await, 0);
     site.write_devices(&device("a", ""));
     client.ping().await;
@@ -80,7 +81,7 @@ async fn a_bad_file_changes_nothing_and_is_said() {
     assert_eq!(site.process.metric("tidegate_identity_file_bad{file=\"devices\"}") as u8, 0);
 }
 
-/// As a power cut can leave them.
+/// A power cut can leave the files damaged like this.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_with_bad_files_keeps_out_whom_they_name_until_they_are_good() {
     let mut site = Site::required(&device("a", ""));

@@ -1,4 +1,5 @@
-//! Who is taken out, shut out or changed is out at once, on every way in; nobody else notices.
+//! Tests that removing, disabling or changing a device immediately ends its access on every protocol, without affecting
+//! others.
 
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ async fn sessions_streams_polls_and_connections_of_a_revoked_device_end() {
         assert_eq!(http.call("POST /v1/devices/a/events", &bearer("a"), "{}").await.status, 401);
     }
     assert_eq!(site.connack(with_token(Options::new("new"), "a")).await, 0x86);
-    // The others go on with what they had.
+    // Other devices keep their connections.
     unchanged.publish_and_wait("devices/b/x", "{}").await;
     let command = json!({ "id": "c", "name": "open" }).to_string();
     assert_eq!(site.call("POST /v1/devices/b/commands", &bearer("boss"), &command).await.status, 201);
@@ -60,30 +61,30 @@ async fn a_disabled_and_a_rotated_device_are_judged_anew() {
     let mut site = Site::required(&device("a", ""));
     let mut first = site.client(with_token(Options::new("1"), "a")).await;
     let rotated = site.devices(&["rotate", "a"]);
-    site.reload("the devices file was read again");
+    site.reload("reloaded the devices file");
     assert_eq!(first.next().await, Reply::Disconnect { reason: 0x98 });
     assert_eq!(site.connack(with_token(Options::new("1"), "a")).await, 0, "both are right until the end of the change");
     assert_eq!(site.connack(with_password(Options::new("1"), "a", &rotated)).await, 0);
-    site.devices(&["rotate", "a", "--finish"]);
-    site.reload("the devices file was read again");
+    site.devices(&["rotate", "a", "--revoke-old"]);
+    site.reload("reloaded the devices file");
     assert_eq!(site.connack(with_token(Options::new("1"), "a")).await, 0x86);
     let mut second = site.client(with_password(Options::new("2"), "a", &rotated)).await;
     site.devices(&["disable", "a"]);
-    site.reload("the devices file was read again");
+    site.reload("reloaded the devices file");
     assert_eq!(second.next().await, Reply::Disconnect { reason: 0x98 });
     assert_eq!(site.connack(with_password(Options::new("2"), "a", &rotated)).await, 0x8A);
     site.devices(&["enable", "a"]);
-    site.reload("the devices file was read again");
+    site.reload("reloaded the devices file");
     let mut third = site.client(with_password(Options::new("3"), "a", &rotated)).await;
     site.devices(&["remove", "a"]);
-    // Without being asked: within two seconds.
+    // Without SIGHUP, the change applies within two seconds.
     assert_eq!(third.next().await, Reply::Disconnect { reason: 0x98 });
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_that_runs_out_and_a_certificate_that_is_shut_out_end_their_connections() {
     let (mut site, key) = site();
-    // A minute is allowed for clocks that differ.
+    // One minute of clock skew is tolerated.
     let soon = chrono::Utc::now().timestamp() - 60 + 6;
     let token = jwt(&key, "signed", soon);
     let mut signed = site.client(with_password(Options::new("signed"), "", &token)).await;
@@ -95,8 +96,8 @@ async fn a_token_that_runs_out_and_a_certificate_that_is_shut_out_end_their_conn
     assert_eq!(https.call("POST /v1/devices/guest/events", "", "{}").await.status, 202);
     site.devices(&["add", "guest", "--certificate"]);
     site.devices(&["disable", "guest"]);
-    // The file is also read by itself: it may have been between these two.
-    site.reload("the devices file was read again");
+    // A periodic reload may already have happened between these two lines.
+    site.reload("reloaded the devices file");
     assert_eq!(guest.next().await, Reply::Disconnect { reason: 0x98 });
     assert_eq!(https.call("POST /v1/devices/guest/events", "", "{}").await.status, 403);
     assert_eq!(signed.next().await, Reply::Disconnect { reason: 0x98 }, "once it has run out");
@@ -111,7 +112,7 @@ fn restart(site: &mut Site) {
     site.process.wait_ready(SOON);
 }
 
-/// Topics of what comes, up to `last`.
+/// Collects received topics up to `last`.
 async fn topics(client: &mut Client, last: &str) -> Vec<String> {
     let mut seen = Vec::new();
     while seen.last().is_none_or(|topic| topic != last) {
@@ -141,8 +142,8 @@ async fn the_delayed_will_of_an_operator_who_was_shut_out_is_no_command() {
         let mut thief = site.client(leaves("thief")).await;
         let boss = site.client(leaves("boss")).await;
         site.devices(&["disable", "thief"]);
-        site.reload("the devices file was read again");
-        // From here on its will waits.
+        site.reload("reloaded the devices file");
+        // The disconnect starts the will delay.
         assert_eq!(thief.next().await, Reply::Disconnect { reason: 0x98 });
         drop(boss);
         if restarts {
@@ -154,11 +155,11 @@ async fn the_delayed_will_of_an_operator_who_was_shut_out_is_no_command() {
             line["reason"] == "will" && line["device"] == "thief" && line["what"] == topic("thief").as_str()
         };
         site.refusals("the will", is_told);
-        // After a restart it counts anew, and the will may have been due before.
+        // A restart resets the counter, and the will may have been due before it.
         let counted = site.process.metric("tidegate_identity_refused_total{reason=\"will\"}") as u8;
         assert!(restarts || counted == 1, "{counted}");
         site.devices(&["enable", "thief"]);
-        site.reload("the devices file was read again");
+        site.reload("reloaded the devices file");
     }
 }
 
@@ -175,7 +176,7 @@ async fn commands_and_retained_messages_of_an_operator_who_was_shut_out_reach_no
         }
     }
     site.devices(&["disable", "thief"]);
-    site.reload("the devices file was read again");
+    site.reload("reloaded the devices file");
     eventually("the command to be cancelled", async || {
         let answer = site.call("GET /v1/devices/valve/commands/thief", &bearer("valve"), "").await;
         answer.body.contains("\"cancelled\"")
@@ -195,7 +196,7 @@ async fn commands_and_retained_messages_of_an_operator_who_was_shut_out_reach_no
     }
 }
 
-/// A certificate and a JSON web token let in devices that no file has ever listed, and no others.
+/// A certificate or JWT only admits an unlisted device if no devices file has ever listed it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_was_taken_out_of_the_file_stays_shut_out_until_it_is_let_in_again() {
     let (mut site, key) = site();
@@ -215,12 +216,12 @@ async fn a_device_that_was_taken_out_of_the_file_stays_shut_out_until_it_is_let_
         assert_eq!(comes(&site, name).await, 202, "{name}");
     }
     site.devices(&["remove", "shown"]);
-    site.reload("the devices file was read again");
+    site.reload("reloaded the devices file");
     assert_eq!(comes(&site, "shown").await, 403);
     site.devices(&["enable", "shown"]);
-    site.reload("the devices file was read again");
+    site.reload("reloaded the devices file");
     assert_eq!(comes(&site, "shown").await, 202);
-    // By hand, while the gateway runs and while it does not.
+    // Edit the file by hand, both while the gateway runs and while it is stopped.
     site.write_devices(&device("press-7", ""));
     for name in ["shown", "typed"] {
         assert_eq!(comes(&site, name).await, 403, "{name}");
@@ -233,6 +234,6 @@ async fn a_device_that_was_taken_out_of_the_file_stays_shut_out_until_it_is_let_
         assert_eq!(comes(&site, name).await, status, "{name}");
     }
     site.devices(&["add", "shown", "--certificate"]);
-    site.reload("the devices file was read again");
+    site.reload("reloaded the devices file");
     assert_eq!(comes(&site, "shown").await, 202);
 }

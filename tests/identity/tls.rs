@@ -1,4 +1,4 @@
-//! TLS: certificates replaced under load, bad files that change nothing, ends that are shown.
+//! Tests TLS certificate renewal under load, invalid certificate files and expiry reporting.
 
 use std::fs;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::support::mqtt::{Client, Options};
 /// Clients that publish all the time.
 const CLIENTS: usize = 16;
 
-/// Certificates one after the other.
+/// Number of consecutive certificate renewals.
 const RENEWALS: usize = 5;
 
 fn shown(stream: &TlsStream<TcpStream>) -> CertificateDer<'static> {
@@ -53,7 +53,7 @@ async fn certificates_are_replaced_while_clients_publish_and_none_of_them_notice
     for _ in 0..RENEWALS {
         let before = sent.load(Ordering::Relaxed);
         let new = renew(&site);
-        site.reload("TLS: the certificate was read");
+        site.reload("loaded the TLS certificate");
         assert_ne!(new, last);
         for address in [site.mqtts, site.https, site.wss] {
             assert_eq!(shown(&site.tls(address, None).await), new, "new connections get the new one");
@@ -76,17 +76,17 @@ async fn bad_files_change_nothing_and_are_said() {
     let first = shown(&site.tls(site.mqtts, None).await);
     let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     for (bad, said) in
-        [(b"no certificate".to_vec(), "has no certificate"), (own.cert.pem().into(), "is not the key of")]
+        [(b"no certificate".to_vec(), "has no certificate"), (own.cert.pem().into(), "does not match the certificate")]
     {
         fs::write(site.path("tls/server.pem"), bad).unwrap();
-        site.reload("the changed files are not in force");
+        site.reload("cannot load the changed TLS files");
         let status = site.status();
         assert!(status["tls"]["error"].as_str().unwrap().contains(said), "{status}");
         assert_eq!(site.process.metric("tidegate_tls_files_bad") as u8, 1);
         assert_eq!(shown(&site.tls(site.mqtts, None).await), first);
     }
     fs::write(site.path("tls/server.pem"), good).unwrap();
-    site.reload("TLS: the certificate was read");
+    site.reload("loaded the TLS certificate");
     assert!(site.status()["tls"].get("error").is_none());
     assert_eq!(site.process.metric("tidegate_tls_files_bad") as u8, 0);
 }
@@ -106,10 +106,10 @@ async fn when_certificates_end_is_shown() {
     let line = format!("tidegate_tls_certificate_expiry_timestamp_seconds{{file={:?}}}", site.path("tls/server.pem"));
     assert_eq!(site.process.metric(&line) as i64, server["expires_unix_s"].as_i64().unwrap());
     let listed = tidegate(&["keys", "list", "--dir", text(&site.path("tls"))]);
-    assert!(listed.contains("CN=localhost") && listed.contains("authority"), "{listed}");
+    assert!(listed.contains("CN=localhost") && listed.contains(" CA "), "{listed}");
 }
 
-/// Another authority: what it did not sign is not let in any more; who is in stays.
+/// After the CA is replaced, certificates of the old CA are rejected, but open connections stay.
 #[tokio::test(flavor = "multi_thread")]
 async fn authorities_of_devices_are_replaced_too() {
     let mut site = Site::required("[[device]]\nname = \"shown\"\n");
@@ -119,7 +119,7 @@ async fn authorities_of_devices_are_replaced_too() {
     tidegate(&["keys", "server", "--name", "x", "--dir", text(&other)]);
     tidegate(&["keys", "device", "shown", "--dir", text(&other)]);
     let theirs = ["pem", "key"].map(|end| other.join(format!("shown.{end}")));
-    // 1.3: the client hears of it with the first answer.
+    // With TLS 1.3, the client only sees the rejection on its first read.
     let refused = async |site: &Site, files: &[std::path::PathBuf; 2]| {
         let Ok(stream) = site.try_tls(site.mqtts, Some(files)).await else { return true };
         let mut client = Client::raw(stream, true);
@@ -127,12 +127,12 @@ async fn authorities_of_devices_are_replaced_too() {
         client.ends().await
     };
     assert!(refused(&site, &theirs).await);
-    // The clients go on trusting the server's authority.
+    // The clients keep trusting the server's CA.
     let trusted = site.path("trusted.pem");
     fs::rename(site.path("tls/ca.pem"), &trusted).unwrap();
     site.trusted = Some(trusted);
     fs::copy(other.join("ca.pem"), site.path("tls/ca.pem")).unwrap();
-    site.reload("TLS: the certificate was read");
+    site.reload("loaded the TLS certificate");
     assert!(refused(&site, &mine).await);
     assert_eq!(connack(site.tls(site.mqtts, Some(&theirs)).await, Options::new("new")).await, 0);
     inside.publish_and_wait("devices/shown/x", "{}").await;

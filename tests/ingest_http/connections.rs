@@ -1,4 +1,4 @@
-//! Connections that are many, slow, half closed, or open when the gateway stops.
+//! Tests HTTP connections that are numerous, slow, half closed, or open at shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ async fn who_sends_as_often_as_the_time_out_says_keeps_its_connection() {
     let mut device = gate.connect().await;
     device.write(request("/v1/events", JSON, "1")).await;
     assert_eq!(device.reply().await.status, 202);
-    // A little later than that, as devices are that wait between one answer and the next request.
+    // Idle slightly longer, like a device that pauses between requests.
     tokio::time::sleep(Duration::from_millis(4200)).await;
     device.write(request("/v1/events", JSON, "2")).await;
     assert_eq!(device.reply().await.json()["last"], 2);
@@ -52,7 +52,7 @@ async fn one_byte_at_a_time_does_not_stretch_the_time_for_a_head() {
 async fn a_head_without_end_is_431() {
     let gate = Gate::start(|_| {});
     let mut client = gate.connect().await;
-    // A little more than the gateway buffers. (The answer is hyper's own: it has no problem document.)
+    // Slightly more than the header buffer. hyper itself responds, without a problem document.
     client.write(format!("GET /healthz HTTP/1.1\r\nx: {}", "a".repeat(33 << 10))).await;
     assert_eq!(client.reply().await.status, 431);
     assert!(client.ends().await);
@@ -84,7 +84,7 @@ async fn beyond_the_cap_connections_wait_and_are_served_later() {
     let (first, mut second) = (gate.connect().await, gate.connect().await);
     second.write(request("/v1/events", JSON, "1")).await;
     assert_eq!(second.reply().await.status, 202);
-    // The kernel takes it, nobody answers: both permits are taken.
+    // The kernel accepts the connection, but it is not served while both permits are taken.
     let mut third = gate.connect().await;
     third.write(request("/v1/events", JSON, "2")).await;
     let early = tokio::time::timeout(Duration::from_millis(300), third.stream.readable()).await;
@@ -131,7 +131,7 @@ async fn what_is_in_flight_at_shutdown_is_stored_and_answered() {
     let whole = request("/v1/events", JSON, "[1,2]");
     let (early, late) = whole.split_at(whole.len() - 2);
     busy.write(early).await;
-    // Its head has arrived once its body is waited for.
+    // Reserved body memory shows that the headers have arrived.
     while gate.metric("tidegate_http_body_memory_bytes").await < 3.0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -165,7 +165,7 @@ async fn a_request_that_does_not_end_cannot_hold_up_the_shutdown() {
     assert!(gate.stored("telemetry").await.is_empty());
 }
 
-/// nginx gathers an answer before it passes it on, unless the answer says that it must not.
+/// nginx buffers a response unless a response header disables that.
 #[tokio::test]
 async fn a_proxy_is_told_to_pass_on_each_command_at_once() {
     let gate = Gate::start(|_| {});

@@ -1,4 +1,4 @@
-//! Dapr's calls: what a program is answered, and what becomes of what it publishes and saves.
+//! Tests the Dapr API: responses, published events and saved state.
 
 use serde_json::{Value, json};
 use tidegate_config::edge::{Lane, Mapping};
@@ -185,7 +185,7 @@ async fn state_that_cannot_be_kept_is_refused_with_the_way_out() {
     assert!(fault(&large, 413, "ERR_STATE_SAVE").contains("state.max_value"));
     let many = store.save(json!([{"key": "a", "value": 1}, {"key": "b", "value": 1}, {"key": "c", "value": 1}])).await;
     assert!(fault(&many, 507, "ERR_STATE_SAVE").contains("state.max_keys"));
-    // A short request that asks for more than all bodies may take.
+    // A short request whose response would exceed the memory budget for bodies.
     store.save(json!([{"key": "a", "value": "x".repeat(1000)}])).await;
     let keys = json!({"keys": vec!["a"; 100_000]}).to_string();
     fault(&gate.post("/v1.0/state/statestore/bulk", JSON, keys).await, 413, "ERR_STATE_BULK_GET");

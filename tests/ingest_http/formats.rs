@@ -1,4 +1,4 @@
-//! Every content type, and what becomes of what its sender left out.
+//! Tests every content type and the defaults for omitted attributes.
 
 use std::io::Write;
 
@@ -105,7 +105,7 @@ async fn a_repeated_event_gets_the_first_answer_and_is_stored_once() {
     assert_eq!(gate.metric("tidegate_http_repeated_events_total").await, 3.0);
 }
 
-/// Such as a sender with `ce-id` among its fixed headers. The trace that the gateway writes into an event is new for each attempt.
+/// Some senders have a fixed `ce-id` header. The trace context that the gateway adds differs for each attempt.
 #[tokio::test]
 async fn readings_with_one_fixed_id_are_all_stored_and_each_repetition_is_recognized() {
     let gate = Gate::start(|_| {});

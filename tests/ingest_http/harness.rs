@@ -1,4 +1,4 @@
-//! A gateway's HTTP way in, in this process, and a client that can misbehave.
+//! Test harness: an in-process HTTP ingest server, and a client that can misbehave.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -27,10 +27,10 @@ use tokio::time::timeout;
 
 use crate::support::outbox::events;
 
-/// Nothing on 127.0.0.1 takes this long, unless it never ends.
+/// Timeout that only a hang exceeds on loopback.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What the gateway's clock says.
+/// The fixed time of the gateway's clock.
 pub const NOW_MS: i64 = 1_700_000_000_000;
 
 pub struct Gate {
@@ -43,7 +43,7 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// With the defaults, but for what `change` changes.
+    /// Starts a server with the default configuration, modified by `change`.
     pub fn start(change: impl FnOnce(&mut EdgeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
@@ -92,14 +92,14 @@ impl Gate {
         Client { stream: TcpStream::connect(self.address).await.unwrap(), read: Vec::new() }
     }
 
-    /// From another address of this machine: 127.0.0.2 is one.
+    /// Connects from another loopback address, such as 127.0.0.2.
     pub async fn connect_from(&self, address: [u8; 4]) -> Client {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((address, 0).into()).unwrap();
         Client { stream: socket.connect(self.address).await.unwrap(), read: Vec::new() }
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     pub async fn send(&self, request: impl AsRef<[u8]>) -> Reply {
         let mut client = self.connect().await;
         client.write(request).await;
@@ -114,7 +114,7 @@ impl Gate {
         self.send(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n")).await
     }
 
-    /// The value of a metric's line, by the line's beginning.
+    /// Returns the value of the metrics line that starts with `line`.
     pub async fn metric(&self, line: &str) -> f64 {
         let text = self.get("/metrics").await.body;
         let text = String::from_utf8(text).unwrap();
@@ -122,13 +122,12 @@ impl Gate {
         found.unwrap_or_else(|| panic!("no line {line:?} in\n{text}"))
     }
 
-    /// Everything in a lane.
     pub async fn stored(&self, lane: &str) -> Vec<Event> {
         events(&self.outbox, lane).await
     }
 }
 
-/// A POST with a length.
+/// Builds a POST request with a Content-Length.
 pub fn request(path: &str, headers: &str, body: impl AsRef<[u8]>) -> Vec<u8> {
     let body = body.as_ref();
     let mut out =
@@ -147,7 +146,6 @@ impl Client {
         self.stream.write_all(bytes.as_ref()).await.unwrap();
     }
 
-    /// The next answer.
     pub async fn reply(&mut self) -> Reply {
         timeout(PATIENCE, self.read_reply()).await.expect("an answer in time").expect("an answer before the end")
     }

@@ -1,4 +1,4 @@
-//! HTTP ingest over real sockets: what a device may send, what it is answered, and what ends up in the outbox.
+//! Tests HTTP ingest over real sockets: requests, responses and the resulting outbox contents.
 
 mod connections;
 mod dapr;

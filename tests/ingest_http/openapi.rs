@@ -1,4 +1,4 @@
-//! The gateway's interface against its own description.
+//! Checks the gateway's HTTP API against its OpenAPI description.
 
 use super::harness::Gate;
 use crate::support::description;
@@ -10,7 +10,7 @@ async fn every_answer_is_one_that_the_description_names() {
     let sent = gate.post("/v1/devices/press-7/commands", "content-type: application/json\r\n", command).await;
     assert_eq!(sent.status, 201);
     let url = format!("http://{}", gate.address);
-    // Commands come for ever; `tests/commands_http.rs` is about them.
+    // The command stream never ends; `tests/commands_http.rs` covers it.
     let check = move || description::holds(&url, &["--exclude-operation-id", "takeCommands"]);
     tokio::task::spawn_blocking(check).await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! What bad input gets: the exact status, a problem document that names the place, and nothing stored.
+//! Tests that invalid requests get the exact status and a problem document with the error's position, and store
+//! nothing.
 
 use std::io::Write;
 use std::time::Duration;
@@ -116,7 +117,7 @@ async fn too_large_is_413_announced_chunked_or_inflated() {
         c.http.max_batch = 3;
         c.outbox.max_event = 900;
     });
-    // Announced: refused before the body is sent, and before "100 Continue".
+    // With a Content-Length, the request is rejected before the body and before "100 Continue".
     let mut client = gate.connect().await;
     client
         .write(format!(
@@ -124,7 +125,7 @@ async fn too_large_is_413_announced_chunked_or_inflated() {
         ))
         .await;
     assert!(client.reply().await.problem(413, "body-too-large").contains("1000"));
-    // Chunked: refused as soon as it is too much, while the sender goes on.
+    // A chunked body is rejected as soon as it exceeds the limit.
     let mut client = gate.connect().await;
     client.write(format!("POST /v1/events HTTP/1.1\r\nhost: x\r\n{JSON}transfer-encoding: chunked\r\n\r\n")).await;
     for _ in 0..4 {
@@ -133,7 +134,7 @@ async fn too_large_is_413_announced_chunked_or_inflated() {
     let reply = client.reply().await;
     reply.problem(413, "body-too-large");
     assert_eq!(reply.headers["connection"], "close");
-    // Inflated.
+    // Too large after decompression.
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
     gzip.write_all(&[b'1'; 2001]).unwrap();
     let reply = gate.post("/v1/events", &format!("{JSON}content-encoding: gzip\r\n"), gzip.finish().unwrap()).await;
@@ -155,7 +156,7 @@ async fn a_bomb_is_413_and_leaves_the_gateway_well() {
     }
     let gzip = gzip.finish().unwrap();
     assert!(gzip.len() < 1 << 20);
-    // Either limit may be met first: what comes out, or the memory that this takes.
+    // Either the decompressed size limit or the memory limit may be hit first.
     let status = gate.post("/v1/events", &format!("{JSON}content-encoding: gzip\r\n"), gzip).await.status;
     assert_eq!(status, 413);
     assert_eq!(gate.metric("tidegate_http_body_memory_bytes").await, 0.0);
@@ -220,12 +221,12 @@ async fn a_body_that_does_not_come_is_408_and_one_cut_short_400() {
     let reply = client.reply().await;
     reply.problem(408, "body-timeout");
     assert_eq!(reply.headers["connection"], "close");
-    // The length lies: the sender ends before it.
+    // The body is shorter than its Content-Length.
     let mut client = gate.connect().await;
     client.write(format!("POST /v1/events HTTP/1.1\r\nhost: x\r\n{JSON}content-length: 10\r\n\r\n[1]")).await;
     tokio::io::AsyncWriteExt::shutdown(&mut client.stream).await.unwrap();
     client.reply().await.problem(400, "malformed-body");
-    // The length lies the other way: what is left over is not a request, and is never an event.
+    // The body is longer than its Content-Length: the excess must not become an event.
     let mut client = gate.connect().await;
     client.write(format!("POST /v1/events HTTP/1.1\r\nhost: x\r\n{JSON}content-length: 1\r\n\r\n12\r\n\r\n")).await;
     assert_eq!(client.reply().await.status, 202);

@@ -1,4 +1,4 @@
-//! Which gateways have which version: what is assigned is in their inboxes, signed, and stays there whatever else changes.
+//! Tests that model assignments reach the gateways' inboxes signed, and survive unrelated changes.
 
 use serde_json::{Value, json};
 use tidegate_fleet::artefact::{Assignment, Digest, Message};
@@ -41,7 +41,7 @@ fn a_version_that_is_published_can_be_assigned_and_goes_out_signed() {
     }
     let assign = |args: &[&str]| site.cli(&[&["assign"], args].concat());
     let (code, _, err) = assign(&["press", "--version", "1", "--node", "press-7"]);
-    assert!(code == 0 && err.contains("1 of them were never heard of: press-7;"), "{code} {err}");
+    assert!(code == 0 && err.contains("1 of the gateways have never reported: press-7;"), "{code} {err}");
     let first = wait(&site, "press-7", &[("press", 1, "active")]);
     let digest = |version: u64| {
         let payload: Value = serde_json::from_str(&signed("press", version, &weights(50_000, version))).unwrap();
@@ -56,7 +56,7 @@ fn a_version_that_is_published_can_be_assigned_and_goes_out_signed() {
     let with_shadow = [("press", 1, "active"), ("press", 2, "shadow"), ("saw", 1, "active")];
     let second = wait(&site, "press-7", &with_shadow);
     assert!(second.number > first.number);
-    // The same again is the same: nothing new is sent.
+    // Repeating an assignment sends nothing new.
     assert_eq!(assign(&["press", "--version", "2", "--node", "press-7", "--shadow"]).0, 0);
     assert_eq!(newest(&site, "press-7").unwrap().number, second.number);
 
@@ -72,10 +72,10 @@ fn a_version_that_is_published_can_be_assigned_and_goes_out_signed() {
     assert!(reasons.contains(&"saw version 1 active: a test"), "{reasons:?}");
 
     for (args, code, words) in [
-        (&["press", "--version", "3", "--node", "press-7"][..], 64, "is not published"),
+        (&["press", "--version", "3", "--node", "press-7"][..], 64, "was never published"),
         (&["none", "--version", "1", "--node", "press-7"], 64, "there is no model"),
-        (&["press", "--version", "1", "--group", "nobody"], 64, "for nobody"),
-        (&["press", "--version", "1", "--node", "a b"], 64, "no name of a gateway"),
+        (&["press", "--version", "1", "--group", "nobody"], 64, "selects no gateway"),
+        (&["press", "--version", "1", "--node", "a b"], 64, "invalid gateway name"),
         (&["press", "--node", "press-7"], 64, "--version"),
     ] {
         let (found, _, err) = assign(args);

@@ -1,11 +1,11 @@
-//! A cloud that dies while it publishes leaves nothing that could be fetched, and the next one goes on where it stopped.
+//! Tests that a publication interrupted by a crash stays invisible, and that the next cloud process resumes it.
 
 use std::time::Instant;
 
 use super::site::{PATIENCE, Site, post, signed, weights};
 use crate::support::setting;
 
-/// How often it is killed; the longer campaign has more.
+/// Environment variable with the number of kills.
 const KILLS: &str = "TIDEGATE_TEST_KILLS";
 
 #[test]
@@ -43,9 +43,9 @@ fn a_publication_that_is_killed_is_not_seen_and_goes_on_where_it_broke_off() {
             continue;
         }
         if site.versions("press").first() == Some(&version) {
-            continue; // killed between the catalogue and the answer
+            continue; // killed after the catalog write, before the response
         }
-        // The pack may even be whole: it counts when the catalogue says so.
+        // Even a complete pack only counts once it is in the catalog.
         let path = site.file("press.bin", &file);
         let signed = site.file("press.signed", manifest.as_bytes());
         let args = ["publish", "press", path.to_str().unwrap(), "--manifest", signed.to_str().unwrap()];
@@ -57,9 +57,9 @@ fn a_publication_that_is_killed_is_not_seen_and_goes_on_where_it_broke_off() {
         println!("version {version}: {entries} of {whole} messages were there");
         resumed += u64::from(entries > 0 && entries < whole);
     }
-    assert!(site.cloud.log().contains("goes on where it broke off"));
+    assert!(site.cloud.log().contains("resuming an interrupted model publication"));
 
-    // Another file under the same number cannot take the place of one that broke off; it takes the next number.
+    // A different file cannot reuse the number of an interrupted version; it gets the next one.
     let all = site.versions("press");
     assert!(all.windows(2).all(|pair| pair[0] > pair[1]), "{all:?}");
 }

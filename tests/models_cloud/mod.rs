@@ -1,4 +1,4 @@
-//! Models, the cloud's side end to end: a real cloud and a real broker; what is in the packs is read back and put together.
+//! End-to-end tests of model publishing with a real cloud and broker. Packs are read back and reassembled.
 
 mod assigning;
 mod killing;

@@ -1,11 +1,11 @@
-//! What is published can be put together from the packs alone, and little of a new version travels.
+//! Tests that a version can be rebuilt from packs alone, and that a new version transfers only its changes.
 
 use std::time::Instant;
 
 use super::site::{Site, weights};
 use crate::support::setting;
 
-/// Megabytes of the model; the promise is about 50.
+/// Environment variable with the model size in MB; the documented target is about 50.
 const SIZE: &str = "TIDEGATE_TEST_MODEL_MB";
 
 #[test]
@@ -59,7 +59,7 @@ fn versions_travel_as_what_is_new_and_outlive_the_cloud_that_published_them() {
     );
     assert!(of_compressed <= 1.02 && of_first <= 0.15);
 
-    // Back to what was, as a new version: nothing but the head travels. It is another process that knows what there is.
+    // Republishing old content sends only the pack header, even from another cloud process.
     std::fs::write(&file, &first).unwrap();
     publish(&site, &["--version", "9"]);
     let third = site.pack("press-anomaly", 9);

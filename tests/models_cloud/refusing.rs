@@ -1,4 +1,4 @@
-//! What must not be published is refused, with the reason, and nobody sees it.
+//! Tests that invalid model uploads are rejected with a reason and stay invisible.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn what_is_not_signed_whole_and_new_is_refused_with_its_reason() {
     forged["signatures"] = serde_json::json!([]);
     expect(upload(&forged.to_string(), &file), 422, "unsigned");
     expect(upload("{}", &file), 422, "malformed-manifest");
-    expect(site.post("/v1/models/press/versions", "application/octet-stream", &[b'x'; 200_000]), 400, "the body");
+    expect(site.post("/v1/models/press/versions", "application/octet-stream", &[b'x'; 200_000]), 400, "the request body");
 
     let mut flipped = file.clone();
     flipped[150_000] ^= 1;
@@ -45,12 +45,12 @@ fn what_is_not_signed_whole_and_new_is_refused_with_its_reason() {
     expect(upload(&onnx.sign(&key(TRUSTED)).unwrap().encode(), &file), 422, "wrong-format");
     expect(site.upload("saw", &good, &file), 422, "other-name");
     let plain = [good.as_bytes(), b"\n", &file].concat();
-    expect(site.post("/v1/models/press/versions", "text/plain", &plain), 415, "a model is sent");
+    expect(site.post("/v1/models/press/versions", "text/plain", &plain), 415, "a model upload requires");
     assert_eq!(site.versions("press"), [] as [u64; 0]);
     assert!(site.entries("press", 5).is_empty(), "nothing of it was written");
 
     assert_eq!(upload(&good, &file).0, 201);
-    // The same again is the same; anything else under this number, or a lower one, is too late.
+    // An identical upload is idempotent; other content needs a higher version.
     assert_eq!(upload(&good, &file).0, 200);
     let other = weights(300_000, 2);
     expect(upload(&signed("press", 5, &other), &other), 409, "version-not-higher");
@@ -71,7 +71,7 @@ fn a_version_whose_key_is_revoked_is_published_again_under_a_higher_number_and_n
     let mut site = Site::start("models-revoked", "");
     let file = weights(300_000, 1);
     assert_eq!(site.upload("press", &signed("press", 5, &file), &file).0, 201);
-    // The key that had signed it is revoked, and the other one counts.
+    // Revoke the key that signed it and trust the other one.
     let path = site.dir.path().join("cloud-0/cloud.toml");
     let [trusted, revoked] = [TRUSTED, REVOKED].map(|n| key(n).public().id().to_string());
     let config = std::fs::read_to_string(&path).unwrap();

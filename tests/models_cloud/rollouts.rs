@@ -1,4 +1,4 @@
-//! Roll-outs of models to real gateways: waves, what is taken back and where, late joiners; and gates, where models score.
+//! Tests model rollouts to real gateways: waves, rollbacks, late joiners and, with inference, gates.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ fn name(n: usize) -> String {
 }
 
 impl Plant {
-    /// Gateways with `more` of their own files, all in the group `plant-7`.
+    /// Starts gateways in the group `plant-7`, with `more` added to their local configuration.
     fn start(tenant: &str, gateways: usize, more: &str) -> Self {
         let mut plant = Self { site: Site::start(tenant, ""), edges: Vec::new(), more: more.to_owned() };
         (0..gateways).for_each(|_| plant.add());
@@ -35,8 +35,8 @@ impl Plant {
         let dir = self.dir(self.edges.len());
         let toml = format!(
             "[node]\nid = \"{name}\"\ndata_dir = {:?}\ngroups = [\"plant-7\"]\n\n[uplink]\npulsar = [\"{}\"]\n\
-             tenant = \"{}\"\n\n[downlink]\nartefact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n\
-             confirm = \"20s\"\n{}",
+             tenant = \"{}\"\n\n[downlink]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n\
+             trial_timeout = \"20s\"\n{}",
             dir.join("data"),
             self.site.broker.service_url(),
             self.site.tenant,
@@ -53,10 +53,10 @@ impl Plant {
         self.site.wait_node(&name(n), &self.edges[n], what, is_so);
     }
 
-    /// Waits until the gateway says that it has come to `outcome` with this version, by its newest assignment.
+    /// Waits until the gateway reports `outcome` for this version under its newest assignment.
     fn wait_told(&self, n: usize, version: u64, outcome: &str) {
         self.wait(n, outcome, |node| {
-            let told = node["models"]["told"].as_array().cloned().unwrap_or_default();
+            let told = node["models"]["reported"].as_array().cloned().unwrap_or_default();
             let is_it = |told: &Value| {
                 told["version"] == version
                     && told["outcome"] == outcome
@@ -72,19 +72,19 @@ impl Plant {
         assert_eq!(self.site.upload("press", &signed, file).0, 201);
     }
 
-    /// Rolls out to the group and waits for its end: exit code and all that is said.
+    /// Rolls out to the group, waits, and returns the exit code and output.
     fn roll_out(&self, args: &[&str]) -> (i32, String) {
         let to = ["--group", "plant-7", "--soak", "0s", "--wait", "--timeout", "100s"];
         let (code, out, err) = self.site.cli(&[&["rollout", "press"], args, &to].concat());
         (code, out + &err)
     }
 
-    /// The link of the model, and what it leads to.
+    /// Returns the model file behind the symlink `link`.
     fn link(&self, n: usize, link: &str) -> Option<Vec<u8>> {
         std::fs::read(self.dir(n).join("data/models/press").join(link).join("model")).ok()
     }
 
-    /// Whether a version was ever in what the gateway was sent.
+    /// Returns whether this version was ever assigned to the gateway.
     fn was_sent(&self, n: usize, version: u64) -> bool {
         self.site.inbox(&name(n)).into_iter().filter_map(|entry| entry.payload).any(|payload| {
             let message = Message::decode(&payload).unwrap();
@@ -105,7 +105,7 @@ impl Plant {
 fn a_good_version_goes_to_all_and_one_that_is_not_well_is_taken_back_where_it_was() {
     let dir = tempfile::tempdir().unwrap();
     let sick = dir.path().join("sick");
-    // Not well on those that are named in the file, with versions that have the mark in them.
+    // The health check fails for versions containing TRIED on gateways named in the file.
     let script = format!("! {{ grep -q TRIED $TIDEGATE_MODEL_PATH && grep -q $NODE {}; }}", sick.display());
     let health = |node: &str| script.replace("$NODE", node);
     std::fs::write(&sick, "nobody\n").unwrap();
@@ -122,21 +122,21 @@ fn a_good_version_goes_to_all_and_one_that_is_not_well_is_taken_back_where_it_wa
     plant.wait_told(3, 1, "active");
     assert!((0..4).all(|n| plant.link(n, "current").as_ref() == Some(&one)));
 
-    // Half of them get it. The first in the line is not well with it, the second is.
+    // Half of the gateways get the version. It is unhealthy on the first and healthy on the second.
     let two = [&one[..200_000], b"TRIED"].concat();
     plant.publish(2, Format::Opaque, &two);
     let line = plant.line("second");
     std::fs::write(&sick, name(line[0])).unwrap();
     let (code, said) = plant.roll_out(&["2", "--waves", "50%,100%", "--id", "second"]);
     assert!(code == 1 && said.contains(&format!("failed: {}: unhealthy", name(line[0]))), "{code} {said}");
-    assert!(said.contains("press version 2, aborted in wave 1 of 2: 2 of 4 gateways had got it"), "{said}");
+    assert!(said.contains("press version 2, aborted in wave 1 of 2: 2 of 4 gateways received it"), "{said}");
     line[..2].iter().for_each(|n| plant.wait_told(*n, 1, "active"));
     assert!((0..4).all(|n| plant.link(n, "current").as_ref() == Some(&one)));
     let sent: Vec<bool> = line.iter().map(|n| plant.was_sent(*n, 2)).collect();
     assert_eq!(sent, [true, true, false, false]);
 
-    // Beside the one in use, and taken back by an operator: the one in use stays, alone.
-    let to = ["--group", "plant-7", "--waves", "30%,100%", "--soak", "0s", "--approve", "--id", "third"];
+    // When an operator rolls back a shadow version, only the active one remains.
+    let to = ["--group", "plant-7", "--waves", "30%,100%", "--soak", "0s", "--require-approval", "--id", "third"];
     let (code, out, err) = plant.site.cli(&[&["rollout", "press", "2", "--shadow"], &to[..]].concat());
     let said = out + &err;
     assert!(code == 0 && said.contains("press version 2 as shadow"), "{code} {said}");
@@ -161,9 +161,9 @@ fn a_good_version_goes_to_all_and_one_that_is_not_well_is_taken_back_where_it_wa
         assert!(plant.link(n, "current").as_ref() == Some(&one));
     }
     for (args, words) in [
-        (&["9"][..], "not published"),
-        (&["2", "--gate-disagreed", "1%"], "shadow"),
-        (&["--off", "--gate-alarms", "1%"], "takes one away"),
+        (&["9"][..], "never published"),
+        (&["2", "--gate-disagreement", "1%"], "shadow"),
+        (&["--off", "--gate-alarms", "1%"], "removes a model version"),
     ] {
         let (code, said) = plant.roll_out(args);
         assert!(code == 64 && said.contains(words), "{args:?}: {code} {said}");
@@ -179,7 +179,7 @@ fn a_version_that_disagrees_or_alarms_too_much_is_stopped_by_its_gate() {
                    alarm_type = \"press.alarm\"\nlatency_max = \"5s\"\n";
     let plant = Plant::start("models-gates", 3, scoring);
     let onnx = |name: &str| std::fs::read(Path::new("tests/models").join(name)).unwrap();
-    // By the sum each event is 21, by its logarithm about 3.
+    // Each event scores 21 with the sum model and about 3 with the logarithm model.
     let (sum, log) = (onnx("sum.onnx"), onnx("log.onnx"));
     for (version, file) in [(1, &log), (2, &sum), (3, &log)] {
         plant.publish(version, Format::Onnx, file);
@@ -207,7 +207,7 @@ fn a_version_that_disagrees_or_alarms_too_much_is_stopped_by_its_gate() {
             let (code, said) = plant.roll_out(&["1", "--waves", "100%", "--gate-alarms", "5%", "--gate-errors", "1%"]);
             assert!(code == 0 && said.contains("completed: 3 of 3"), "{code} {said}");
             let waves = ["--waves", "30%,100%", "--gate-events", "20"];
-            let shadow = ["2", "--shadow", "--gate-disagreed", "2%", "--id", "beside"];
+            let shadow = ["2", "--shadow", "--gate-disagreement", "2%", "--id", "beside"];
             let (code, said) = plant.roll_out(&[&shadow[..], &waves].concat());
             let gate = "disagreement: 100 % of ";
             assert!(code == 1 && said.contains(gate) && said.contains("the gate is 2 %"), "{code} {said}");
@@ -215,7 +215,7 @@ fn a_version_that_disagrees_or_alarms_too_much_is_stopped_by_its_gate() {
             let (code, said) = plant.roll_out(&[&alarming[..], &waves].concat());
             assert!(code == 1 && said.contains("alarms: 100 % of "), "{code} {said}");
             // The same scores under another number.
-            let same = ["3", "--shadow", "--gate-disagreed", "0%", "--gate-errors", "0%", "--id", "same"];
+            let same = ["3", "--shadow", "--gate-disagreement", "0%", "--gate-errors", "0%", "--id", "same"];
             let (code, said) = plant.roll_out(&[&same[..], &waves].concat());
             assert!(code == 0 && said.contains("completed: 3 of 3"), "{code} {said}");
             let scored = |node: &Value| node["models"]["present"][0]["scores"]["active"]["scored"].as_u64() > Some(100);

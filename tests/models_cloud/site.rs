@@ -1,4 +1,4 @@
-//! A tenant with a cloud that takes models, publishers, and a reader of packs that knows nothing of the cloud.
+//! Test setup for model publishing: a tenant with a cloud, publishers, and an independent pack reader.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
@@ -23,14 +23,14 @@ use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
 use crate::support::random::Random;
 
-/// More than any step takes on a machine that is shared.
+/// Timeout for any step, generous enough for a shared machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The key that gateways and cloud trust, one that was revoked, and one that nobody knows.
+/// Seed of the key that gateways and cloud trust.
 pub const TRUSTED: u8 = 1;
 pub const REVOKED: u8 = 2;
 pub const STRANGER: u8 = 3;
-/// The cloud's own, which signs assignments.
+/// Seed of the controller key, which signs assignments.
 pub const CONTROLLER: u8 = 4;
 
 pub struct Site {
@@ -48,12 +48,12 @@ pub fn key(n: u8) -> SecretKey {
 }
 
 pub fn trust() -> Trust {
-    let artefact_keys = vec![key(TRUSTED).public().to_string()];
-    Trust::new(&Downlink { artefact_keys, ..Downlink::default() }).unwrap()
+    let artifact_keys = vec![key(TRUSTED).public().to_string()];
+    Trust::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap()
 }
 
 impl Site {
-    /// A tenant of its own on the broker that the tests share; `extra` is for `[models]`.
+    /// Creates a tenant on the shared broker. `extra` is added to `[models]`.
     pub fn start(tenant: &str, extra: &str) -> Self {
         let broker = Broker::shared();
         let config = config_for(&broker, tenant);
@@ -70,7 +70,7 @@ impl Site {
         site
     }
 
-    /// The cloud and its disk are lost, and another one starts elsewhere.
+    /// Kills the cloud, deletes its disk and starts a fresh one.
     pub fn lose_cloud(&mut self) {
         self.cloud.kill9();
         std::fs::remove_dir_all(self.dir.path().join(format!("cloud-{}", self.clouds - 1))).unwrap();
@@ -80,7 +80,7 @@ impl Site {
         self.wait_read();
     }
 
-    /// Waits until the cloud knows the catalogue, and whose signatures count.
+    /// Waits until the cloud has read the catalog and its trusted keys.
     pub fn wait_read(&self) {
         let begun = Instant::now();
         let is_read = || {
@@ -93,7 +93,7 @@ impl Site {
         }
     }
 
-    /// Waits until what the cloud says of the gateway `name` is so; `edge` is its process.
+    /// Waits until the cloud's view of gateway `name` satisfies `is_so`. `edge` is that gateway's process.
     pub fn wait_node(&self, name: &str, edge: &Tidegate, what: &str, is_so: impl Fn(&Value) -> bool) {
         let begun = Instant::now();
         loop {
@@ -107,7 +107,7 @@ impl Site {
         }
     }
 
-    /// Status and JSON of a request; 0: no answer.
+    /// Sends a POST and returns the status and JSON body. Status 0 means no response.
     pub fn post(&self, path: &str, kind: &str, body: &[u8]) -> (u16, Value) {
         post(&self.cloud.url(), &self.cloud.bearer(), path, kind, body)
     }
@@ -118,7 +118,7 @@ impl Site {
         self.post(&format!("/v1/models/{name}/versions"), "application/octet-stream", &body)
     }
 
-    /// The versions in the catalogue, newest first.
+    /// Returns the versions in the catalog, newest first.
     pub fn versions(&self, name: &str) -> Vec<u64> {
         let model = self.cloud.get(&format!("/v1/models/{name}")).unwrap_or_default();
         model["versions"].as_array().into_iter().flatten().filter_map(|v| v["version"].as_u64()).collect()
@@ -131,19 +131,19 @@ impl Site {
         done
     }
 
-    /// A file in the site's directory.
+    /// Writes a file in the site's directory.
     pub fn file(&self, name: &str, bytes: &[u8]) -> PathBuf {
         let path = self.dir.path().join(name);
         std::fs::write(&path, bytes).unwrap();
         path
     }
 
-    /// What is in the topic of a pack.
+    /// Returns the entries of a pack's topic.
     pub fn entries(&self, name: &str, version: u64) -> Vec<Entry> {
         self.read(&names::pack_topic(&self.tenant, name, version))
     }
 
-    /// What was put into a gateway's inbox.
+    /// Returns the entries of a gateway's inbox.
     pub fn inbox(&self, node: &str) -> Vec<Entry> {
         self.read(&names::inbox_topic(&self.tenant, node))
     }
@@ -159,12 +159,12 @@ impl Site {
         entries
     }
 
-    /// A pack that is complete.
+    /// Reads a pack, which must be complete.
     pub fn pack(&self, name: &str, version: u64) -> Pack {
         Pack::read(&self.entries(name, version))
     }
 
-    /// The version from its packs, with nothing else at hand; how many packs it took.
+    /// Rebuilds a version from packs alone. Returns the file and the number of packs used.
     pub fn assemble(&self, name: &str, version: u64) -> (Vec<u8>, usize) {
         let newest = self.pack(name, version);
         let plan = Plan::of(&newest.index, |_| false);
@@ -185,7 +185,6 @@ impl Site {
     }
 }
 
-/// See [`Site::pack`].
 #[derive(Clone)]
 pub struct Pack {
     pub signed: Signed,
@@ -194,7 +193,7 @@ pub struct Pack {
 }
 
 impl Pack {
-    /// Every place once, in order, at the time that belongs to it.
+    /// Parses a pack, asserting that each position appears once, in order and with the right publish time.
     fn read(entries: &[Entry]) -> Self {
         let (mut reader, mut head) = (HeadReader::default(), None);
         let base_ms = entries[0].published_ms;
@@ -223,7 +222,7 @@ fn cloud_in(dir: &Path, broker: &Broker, tenant: &str, extra: &str) -> Tidegate 
     let toml = format!(
         "[pulsar]\nservice = \"{}\"\ntenant = \"{tenant}\"\n\n[[lane]]\nname = \"telemetry\"\n\n\
          [[sink]]\nkind = \"files\"\ndir = {:?}\n\n\
-         [control]\ncontroller_key = {:?}\nartefact_keys = [\"{trusted}\", \"{revoked}\"]\nrevoked = [\"{}\"]\n\n\
+         [control]\ncontroller_key = {:?}\nartifact_keys = [\"{trusted}\", \"{revoked}\"]\nrevoked = [\"{}\"]\n\n\
          [models]\ndir = {:?}\n{extra}\n",
         broker.service_url(),
         dir.join("events"),
@@ -234,7 +233,7 @@ fn cloud_in(dir: &Path, broker: &Broker, tenant: &str, extra: &str) -> Tidegate 
     Tidegate::start(binary(), "cloud", dir, &toml)
 }
 
-/// Status and JSON of an answer; 0: none.
+/// Sends a POST and returns the status and JSON body. Status 0 means no response.
 pub fn post(url: &str, token: &str, path: &str, kind: &str, body: &[u8]) -> (u16, Value) {
     let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
     let request = agent.post(format!("{url}{path}")).header("content-type", kind);
@@ -245,7 +244,7 @@ pub fn post(url: &str, token: &str, path: &str, kind: &str, body: &[u8]) -> (u16
     }
 }
 
-/// A manifest that is in order, to be spoiled by a test.
+/// Returns a valid manifest for a test to corrupt.
 pub fn manifest(name: &str, version: u64, file: &[u8]) -> Manifest {
     Manifest {
         name: Name::parse(name).unwrap(),
@@ -258,12 +257,12 @@ pub fn manifest(name: &str, version: u64, file: &[u8]) -> Manifest {
     }
 }
 
-/// Signed by anna.
+/// Returns a manifest signed with the trusted key.
 pub fn signed(name: &str, version: u64, file: &[u8]) -> String {
     manifest(name, version, file).sign(&key(TRUSTED)).unwrap().encode()
 }
 
-/// Weights around zero with all the bits of their mantissas, as trained ones are.
+/// Generates weights around zero with full mantissas, like those of a trained model.
 pub fn weights(bytes: usize, seed: u64) -> Vec<u8> {
     let mut random = Random::seeded(seed);
     let mut weight = || {

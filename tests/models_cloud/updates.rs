@@ -1,4 +1,4 @@
-//! What a training pipeline sends to the topic of updates is published or refused, and it is told which.
+//! Tests that updates from a training pipeline are published or rejected, and that the result is reported.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -14,7 +14,7 @@ use super::site::{PATIENCE, STRANGER, Site, key, manifest, signed, weights};
 use crate::support::pulsar_client::{Client, client};
 use crate::support::raw::{Checksum, Raw};
 
-/// A pipeline's producer, and what it is told.
+/// A training pipeline's producer and its consumer of results.
 struct Pipeline {
     client: Client,
     tenant: String,
@@ -37,7 +37,7 @@ impl Pipeline {
         Self { client, tenant: site.tenant.clone(), results }
     }
 
-    /// Sends parts `from` and on, of so many in all.
+    /// Sends `parts`, numbered from `from`, of an update with `of` parts.
     async fn send(&self, update: &str, url: Option<&str>, parts: &[&[u8]], from: usize, of: usize) {
         let name = format!("pipeline-{}", uuid::Uuid::new_v4());
         let topic = names::updates_topic(&self.tenant);
@@ -54,13 +54,13 @@ impl Pipeline {
         }
     }
 
-    /// A whole update in parts of so many bytes.
+    /// Sends a complete update in parts of `bytes` bytes.
     async fn update(&self, update: &str, manifest: &str, file: &[u8], bytes: usize) {
         let parts: Vec<&[u8]> = std::iter::once(manifest.as_bytes()).chain(file.chunks(bytes)).collect();
         self.send(update, None, &parts, 0, parts.len()).await;
     }
 
-    /// Waits for what became of an update.
+    /// Waits for the result of an update.
     async fn told(&mut self, update: &str, site: &Site) -> (String, String) {
         let begun = Instant::now();
         let told = async {
@@ -92,7 +92,7 @@ async fn an_update_is_published_or_refused_and_its_sender_is_told() {
     let first = weights(2_000_000, 1);
     pipeline.update("first", &signed("press", 1, &first), &first, 300_000).await;
     assert_eq!(pipeline.told("first", &site).await, good);
-    // Sent again by somebody who does not know, it is what it was.
+    // Resending the same version is idempotent.
     pipeline.update("again", &signed("press", 1, &first), &first, 300_000).await;
     assert_eq!(pipeline.told("again", &site).await, good);
 

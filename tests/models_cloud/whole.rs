@@ -1,4 +1,4 @@
-//! The whole of it: published to a real cloud, assigned, fetched by a real gateway through a real broker, and told.
+//! Tests a model's whole path with real processes: publish, assign, fetch and report.
 
 use std::path::Path;
 use std::time::Instant;
@@ -14,7 +14,7 @@ fn a_gateway_runs_what_it_was_assigned_and_the_cloud_knows() {
     let toml = format!(
         "[node]\nid = \"press-7\"\ndata_dir = {:?}\ngroups = [\"plant-7\"]\n\n[uplink]\npulsar = [\"{}\"]\n\
          tenant = \"models-whole\"\n\n\
-         [downlink]\nartefact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\nconfirm = \"20s\"\n",
+         [downlink]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"20s\"\n",
         dir.join("data"),
         site.broker.service_url(),
     );
@@ -43,7 +43,7 @@ fn a_gateway_runs_what_it_was_assigned_and_the_cloud_knows() {
         let number = || site.cloud.get("/v1/nodes/press-7").unwrap_or_default()["assignment"]["number"].clone();
         let number = number();
         site.wait_node("press-7", &edge, outcome, |node| {
-            let told = node["models"]["told"].as_array().cloned().unwrap_or_default();
+            let told = node["models"]["reported"].as_array().cloned().unwrap_or_default();
             told.iter().any(|told| told["outcome"] == outcome && told["number"] == number)
         });
         println!("{how:?}: {outcome} after {:.1} s", begun.elapsed().as_secs_f64());

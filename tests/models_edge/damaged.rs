@@ -1,4 +1,4 @@
-//! What a disk loses while a gateway is off.
+//! Tests recovery of model files that were damaged while the gateway was stopped.
 
 use std::fs;
 
@@ -22,7 +22,7 @@ async fn a_version_that_was_damaged_is_out_of_use_told_of_and_fetched_again_as_f
     let out = |site: &Site| messages_out(&site.broker, &two.topic(&site.node.name));
     assert!(out(&site) <= all);
 
-    // One byte, and the end of it. What is told, and how often: fetched, active, reverted, fetched, active, …
+    // Flip one byte, then truncate the file. The reports repeat: fetched, active, reverted, fetched, active, …
     let path = site.node.models().join("anomaly/2/model");
     let flipped = || {
         let mut bytes = fs::read(&path).unwrap();
@@ -43,9 +43,9 @@ async fn a_version_that_was_damaged_is_out_of_use_told_of_and_fetched_again_as_f
         })
         .await;
         let reverted = told().into_iter().rev().nth(2).unwrap();
-        assert!(reverted.1 == "damaged" && reverted.2.contains("look after the disk"), "{reverted:?}");
+        assert!(reverted.1 == "damaged" && reverted.2.contains("check the disk"), "{reverted:?}");
         assert!(site.current("anomaly").as_ref() == Some(&two.file));
-        // The head is here; of the pieces only what was damaged comes again.
+        // The pack header is still on disk, and only damaged pieces are fetched again.
         let again = out(&site).saturating_sub(before);
         println!("{again} of {all} messages came again");
         assert!(again < all, "{again} messages came again, of {all}");

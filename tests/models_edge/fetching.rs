@@ -1,4 +1,4 @@
-//! How packs are read: within the rate, and wherever the broker has put them.
+//! Tests that pack downloads respect the rate limit and work across ledger boundaries.
 
 use std::time::{Duration, Instant};
 
@@ -37,11 +37,11 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
     let number = site.assign(vec![one.assigned(Mode::Active)]).await;
     assert_eq!(site.outcome(number, &one).await, active());
     assert!(site.current("anomaly").as_ref() == Some(&one.file));
-    // Where the second place lies nobody can tell: the head is passed over.
+    // The second message's position is unknown, so the header is read again and skipped.
     let (out, places) = (messages_out(&site.broker, &topic), one.messages.len() as u64);
     assert!(out <= places + 1, "{out} messages for {places}");
 
-    // What the broker has sent at each time, for as long as it takes.
+    // Sample the broker's sent bytes until the fetch ends.
     let two = site.version("anomaly", 2, noise(501, 7 * MIB / 2), &[]);
     site.publish(&two).await;
     let (number, begun) = (site.assign(vec![two.assigned(Mode::Active)]).await, Instant::now());
@@ -56,7 +56,7 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
         sent.push((begun.elapsed(), stats["bytesOutCounter"].as_u64().unwrap()));
         assert!(begun.elapsed() < Duration::from_secs(60), "{}", site.node.alive());
     }
-    // A burst is a second's; what was asked for within it may be counted by the broker a moment later.
+    // The burst is one second's worth, and the broker may count requested messages slightly later.
     let slack = RATE + PIECE_BYTES_MAX as u64 + (PIECE_BYTES_MAX as u64 / 4);
     for (n, (from, before)) in sent.iter().enumerate() {
         for (to, after) in &sent[n..] {
@@ -69,7 +69,7 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
     assert!(took >= 5.0, "{took} s");
 }
 
-/// Each of them is one message, and alone would come at once.
+/// Each model is a single message, which alone would fit in the burst.
 #[tokio::test(flavor = "multi_thread")]
 async fn models_that_follow_one_another_keep_to_the_rate_together() {
     let mut site = Site::start("models-together", "[models]\nrate = \"32KiB\"\n").await;

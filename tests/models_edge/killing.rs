@@ -1,4 +1,4 @@
-//! A fetch that is killed: what it costs.
+//! Measures how much data is fetched again after a kill.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
     let mut random = Random::from_environment();
     let mut site = Site::start("models-killed", "").await;
     let (mut killed, mut n, mut versions) = (0, 0, Vec::<Version>::new());
-    // Messages that came twice: in all, and for one kill.
+    // Messages fetched twice: in total, and the maximum per kill.
     let (mut twice, mut twice_most) = (0, 0);
     while killed < kills {
         n += 1;
@@ -40,12 +40,12 @@ async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
             tokio::time::sleep(Duration::from_millis(200 + random.below(1500))).await;
             site.node.process.kill9();
             killed += 1;
-            // What the broker has been asked for may still be on its way: it is counted when nobody is there to read it.
+            // Requested messages may still be in flight, so count only after the reader is gone.
             let readers = || readers(&site.broker, &version.topic(&name));
             eventually("the end of the reader", SOON, readers, |readers| *readers == 0).await;
             let out = messages_out(&site.broker, &version.topic(&name));
             let more = out.saturating_sub(on_disk(&site.node, &version) + of_this);
-            // The one under way, for nothing is asked for ahead on a link like this.
+            // Only the message in flight is repeated, because a slow link has no prefetch.
             assert!(more <= 1, "kill {killed} of version {n}: {more} messages come again");
             (of_this, twice_most) = (of_this + more, twice_most.max(more));
             let seen = site.current("anomaly");
@@ -62,7 +62,7 @@ async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
     let mean = twice as f64 / killed as f64;
     println!("{killed} kills, {n} versions: for a kill {mean:.2} messages come twice, at most {twice_most}");
 
-    // On a fast link more is asked for ahead, and nothing comes twice either.
+    // A fast link prefetches more, but still fetches nothing twice.
     site.broker.proxy().slow(0);
     let megabytes = setting("TIDEGATE_TEST_MODEL_MB", 8);
     let fast = site.version("fast", 1000, noise(99, megabytes as usize * 1_000_000), &[]);
@@ -74,7 +74,7 @@ async fn a_fetch_that_is_killed_at_any_moment_goes_on_where_it_was() {
     assert!(messages_out(&site.broker, &fast.topic(&site.node.name)) <= fast.messages.len() as u64);
 }
 
-/// Messages of a version's pack that a start finds on disk.
+/// Counts the messages of a version's pack that are already on disk.
 fn on_disk(node: &Node, version: &Version) -> u64 {
     let dir = node.models().join(version.name.as_str());
     let read = |of: String, file: &str| fs::read(dir.join(of).join(file)).ok();

@@ -1,5 +1,5 @@
-//! Models assigned to a real gateway through a real broker: what is whole, signed and well is used, everything else is
-//! refused or undone, and told; a kill at any moment loses nothing that was fetched.
+//! Tests model assignment with a real gateway and broker. Only complete, signed and healthy versions are used; others
+//! are rejected or reverted, and reported. A kill loses no fetched data.
 
 mod damaged;
 mod fetching;

@@ -1,4 +1,4 @@
-//! What is refused, with which reason.
+//! Tests which model versions a gateway rejects, and the reported reasons.
 
 use std::time::Instant;
 
@@ -14,11 +14,11 @@ async fn what_is_not_what_was_signed_and_assigned_is_refused_with_its_reason() {
     let mut site = Site::start("models-refused", "[models]\nmax_bytes = \"5MiB\"\n").await;
     let good = site.version("good", 1, noise(10, MIB), &[]);
     assert_eq!(site.try_out(&good).await, active());
-    // As it was sent: the same would be in order again if it were not for its number.
+    // A copy of the first assignment, valid except for its number when replayed later.
     let first = site.central.models_message(&site.node.name, 1, vec![good.assigned(Mode::Active)]);
     let refused = |reason: &str| (ModelOutcome::Refused, reason.to_owned());
 
-    // Two that cannot be had hold up no other; they are tried for a quarter of a minute, and with each assignment.
+    // Two unavailable versions block no others. They are retried for 15 s, and with each assignment.
     let mut cut = site.version("cut", 6, noise(16, MIB), &[]);
     let last = cut.messages.pop().unwrap();
     site.publish(&cut).await;
@@ -31,11 +31,11 @@ async fn what_is_not_what_was_signed_and_assigned_is_refused_with_its_reason() {
     println!("in use after {:?}, beside two that cannot be had", begun.elapsed());
     assert_eq!([&cut, &missing].map(|of| site.told(tried, of.version)), [vec![], vec![]], "they are still tried");
 
-    // Signed by somebody else.
+    // Signed with an unknown key.
     let foreign = Version::new(&key(9), "good", 2, noise(11, MIB), &[]);
     assert_eq!(site.try_out(&foreign).await, refused("unknown-key"));
 
-    // Another one than was assigned, signed or not.
+    // The pack's digest differs from the assigned one.
     let other = site.version("good", 3, noise(12, MIB), &[]);
     site.publish(&other).await;
     let number = site.assign(vec![ModelAssigned { digest: good.digest, ..other.assigned(Mode::Active) }]).await;
@@ -46,11 +46,11 @@ async fn what_is_not_what_was_signed_and_assigned_is_refused_with_its_reason() {
     mixed.messages = site.version("good", 4, noise(14, MIB), &[]).messages;
     assert_eq!(site.try_out(&mixed).await, refused("digest-mismatch"));
 
-    // More than there is room for.
+    // Larger than the remaining disk budget.
     let large = site.version("good", 5, noise(15, 4 * MIB), &[]);
     assert_eq!(site.try_out(&large).await, refused("no-room"));
 
-    // A pack without its end, until it is there, and one without a pack.
+    // A missing pack, and a truncated one that is completed later.
     assert_eq!(site.outcome(tried, &missing).await, refused("pack-missing"));
     assert_eq!(site.outcome(tried, &cut).await, refused("pack-damaged"));
     println!("given up after {:?}", begun.elapsed());
@@ -58,7 +58,7 @@ async fn what_is_not_what_was_signed_and_assigned_is_refused_with_its_reason() {
     assert_eq!(site.try_out(&cut).await, active());
     assert!(site.current("cut").as_ref() == Some(&cut.file));
 
-    // An assignment of before, sent again, brings no version back.
+    // A replayed assignment does not restore an old version.
     site.central.send(&site.node.name, first).await;
     let name = site.node.name.clone();
     site.central.wait_refused(&name, "older", || site.node.alive()).await;

@@ -1,4 +1,4 @@
-//! Versions whose hook fails, in every way in which a program can: the one before is in use again, and it is told why.
+//! Tests that any kind of hook failure restores the previous version and is reported with its cause.
 
 use tidegate_fleet::artefact::Mode;
 use tidegate_fleet::report::ModelOutcome;
@@ -8,11 +8,11 @@ use crate::support::models::noise;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_version_whose_hook_crashes_is_killed_or_hangs_is_taken_back_with_its_reason() {
-    // Names, what the hook does with an even version, and what is told of it.
+    // Model name, hook behavior for even versions, and the expected report.
     let cases = [
-        ("exits", "echo no such tensor >&2; exit 3", "/bin/sh: exit status: 3: no such tensor"),
-        ("dies", "kill -SEGV $$", "/bin/sh: signal: 11 (SIGSEGV)"),
-        ("hangs", "sleep 300", "/bin/sh: not ended within 1s (model.health_timeout)"),
+        ("exits", "echo no such tensor >&2; exit 3", "/bin/sh failed with exit status: 3: no such tensor"),
+        ("dies", "kill -SEGV $$", "/bin/sh failed with signal: 11 (SIGSEGV)"),
+        ("hangs", "sleep 300", "/bin/sh did not exit within 1s (model.health_timeout)"),
     ];
     let hooks = cases.map(|(name, does, _)| {
         let script = format!("case $TIDEGATE_MODEL_VERSION in *[02468]) {does};; esac");

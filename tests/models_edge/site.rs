@@ -1,4 +1,4 @@
-//! A gateway of the real binary, and whoever assigns models to it.
+//! Test setup with a real gateway and a fake cloud that assigns models to it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,12 +18,12 @@ use crate::support::tried::Node;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
-/// Longer than anything takes on a machine that is busy.
+/// Timeout for any step, generous enough for a busy machine.
 pub const SOON: Duration = Duration::from_secs(60);
 
 pub const MIB: usize = 1 << 20;
 
-/// A gateway, the broker that is shared by all tests of this file, and central operations.
+/// A gateway, the shared broker and the fake cloud.
 pub struct Site {
     pub broker: Arc<Broker>,
     pub client: Client,
@@ -31,7 +31,8 @@ pub struct Site {
     pub node: Node,
 }
 
-/// One for all: to start one takes longer than most tests. All of it goes through its proxy, which one of them makes slow.
+/// Shared because starting a broker takes longer than most tests. All traffic goes through its proxy, which one test
+/// throttles.
 static BROKER: Mutex<Weak<Broker>> = Mutex::new(Weak::new());
 
 fn broker() -> Arc<Broker> {
@@ -58,7 +59,7 @@ impl Site {
         Version::new(&self.central.keys.artefact, name, version, file, kept)
     }
 
-    /// All that was told of a version by one assignment, with what is for people.
+    /// Returns the outcome, reason and detail of each report for this assignment and version.
     pub fn told(&self, number: u64, version: u64) -> Vec<(ModelOutcome, String, String)> {
         let of = |report: NodeReport| match report.what {
             What::Model { seq, number: n, version: v, outcome, reason, detail, .. } if (n, v) == (number, version) => {
@@ -89,20 +90,20 @@ impl Site {
         self.central.wait_model(&name, (number, version.version), || self.node.alive()).await
     }
 
-    /// Publishes, assigns, and waits for what becomes of it.
+    /// Publishes and assigns a version, then waits for the outcome.
     pub async fn try_out(&mut self, version: &Version) -> (ModelOutcome, String) {
         self.publish(version).await;
         let number = self.assign(vec![version.assigned(Mode::Active)]).await;
         self.outcome(number, version).await
     }
 
-    /// What programs see of a model.
+    /// Returns the active model file, as local programs see it.
     pub fn current(&self, name: &str) -> Option<Vec<u8>> {
         fs::read(self.node.models().join(name).join("current/model")).ok()
     }
 }
 
-/// In use and well.
+/// Returns the outcome of a successful activation.
 pub fn active() -> (ModelOutcome, String) {
     (ModelOutcome::Active, String::new())
 }

@@ -1,4 +1,4 @@
-//! What becomes of models that are well, of one that is not, and of the way back.
+//! Tests activation of healthy models, reverts of unhealthy ones, and rollbacks.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ async fn a_model_is_fetched_told_of_and_used_and_one_that_is_not_well_is_undone(
     assert!(site.current("anomaly").as_ref() == Some(&one.file));
     assert_eq!(heard(), "anomaly 1\n");
 
-    // A change of it costs what has changed.
+    // A new version downloads only the changed chunks.
     let mut file = one.file.clone();
     file[MIB..MIB + 1000].copy_from_slice(&noise(2, 1000));
     let two = site.version("anomaly", 2, file, &[&one]);
@@ -39,14 +39,14 @@ async fn a_model_is_fetched_told_of_and_used_and_one_that_is_not_well_is_undone(
     assert!(site.current("anomaly").as_ref() == Some(&two.file));
     assert!(messages_out(&site.broker, &one.topic(&site.node.name)) <= one.messages.len() as u64);
 
-    // An operator on the gateway goes back, and central operations forth again.
+    // A local operator rolls back, and the cloud rolls forward again.
     let begun = Instant::now();
     let (code, out, err) = site.cli(&["rollback", "anomaly"]);
     println!("rollback on a running gateway: {:?}, with the start of the command", begun.elapsed());
-    assert_eq!((code, out.as_str()), (0, "version 1 of anomaly is in use\n"), "{err}\n{}", site.node.alive());
+    assert_eq!((code, out.as_str()), (0, "version 1 of anomaly is now active\n"), "{err}\n{}", site.node.alive());
     assert!(site.current("anomaly").as_ref() == Some(&one.file));
     let (code, _, err) = site.cli(&["rollback", "anomaly"]);
-    assert!(code == 75 && err.contains("no version before"), "{code} {err}");
+    assert!(code == 75 && err.contains("no previous version"), "{code} {err}");
     eventually("the hook", SOON, heard, |heard| heard == "anomaly 1\nanomaly 2\nanomaly 1\n").await;
     let number = site.assign(vec![two.assigned(Mode::Active)]).await;
     assert_eq!(site.outcome(number, &two).await, active());
@@ -54,7 +54,7 @@ async fn a_model_is_fetched_told_of_and_used_and_one_that_is_not_well_is_undone(
     let (_, out, _) = site.cli(&["status"]);
     assert!(out.lines().nth(1).is_some_and(|line| line.starts_with("anomaly  2       1")), "{out}");
 
-    // One that is not well.
+    // An unhealthy version.
     let mut file = two.file.clone();
     file[..6].copy_from_slice(b"BROKEN");
     let three = site.version("anomaly", 3, file, &[&one, &two]);
@@ -62,18 +62,18 @@ async fn a_model_is_fetched_told_of_and_used_and_one_that_is_not_well_is_undone(
     assert!(site.current("anomaly").as_ref() == Some(&two.file));
     assert!(heard().ends_with("anomaly 1\nanomaly 2\nanomaly 3\nanomaly 2\n"), "{}", heard());
 
-    // Beside the one in use, and off.
+    // Shadow mode, then off.
     let number = site.assign(vec![two.assigned(Mode::Active), one.assigned(Mode::Shadow)]).await;
     assert_eq!(site.outcome(number, &one).await, (ModelOutcome::Shadowing, String::new()));
     let shadow = || fs::read(site.node.models().join("anomaly/shadow/model")).ok();
     assert!(shadow().as_ref() == Some(&one.file) && site.current("anomaly").as_ref() == Some(&two.file));
     assert_eq!((site.outcome(number, &two).await, heard().lines().count()), (active(), 7));
-    // What is in use as assigned already is only reported.
+    // An assignment that is already in effect is only reported.
     let number = site.assign(vec![two.assigned(Mode::Active), one.assigned(Mode::Shadow)]).await;
     assert_eq!((site.outcome(number, &two).await, heard().lines().count()), (active(), 7));
     assert_eq!(site.outcome(number, &one).await, (ModelOutcome::Shadowing, String::new()));
 
-    // What was decided stays so over a kill, and is acknowledged: nothing is told again.
+    // Outcomes survive a kill, and acknowledged ones are not reported again.
     let name = site.node.name.clone();
     let told = |site: &Site| {
         let seq = |report: &NodeReport| match report.what {
@@ -94,7 +94,7 @@ async fn a_model_is_fetched_told_of_and_used_and_one_that_is_not_well_is_undone(
     assert_eq!((told(&site), heard().lines().last().unwrap()), (before + 1, "anomaly"));
 }
 
-/// Somebody on the gateway who follows a model by MQTT.
+/// A local MQTT subscriber to a model's state.
 struct Follower {
     events: EventLoop,
     _client: AsyncClient,
@@ -109,7 +109,7 @@ impl Follower {
         Self { events, _client: client }
     }
 
-    /// The next message, and whether it was retained before.
+    /// Returns the next message and its retain flag.
     async fn next(&mut self) -> (Value, bool) {
         let next = async {
             loop {
@@ -134,7 +134,7 @@ async fn a_version_that_is_taken_back_leaves_a_way_back_and_followers_on_mqtt_kn
     let none = json!({ "name": "anomaly", "version": null, "path": null, "previous": null });
     assert_eq!(follower.next().await, (none, true), "there is none yet");
 
-    // Each is small, and differs from the others all over.
+    // Small files with no chunks in common.
     let file = |n: u64| noise(200 + n, 64 << 10);
     let (one, two) = (site.version("anomaly", 1, file(1), &[]), site.version("anomaly", 2, file(2), &[]));
     assert_eq!(site.try_out(&one).await, active());
@@ -146,7 +146,7 @@ async fn a_version_that_is_taken_back_leaves_a_way_back_and_followers_on_mqtt_kn
     assert_eq!(follower.next().await, (said(&site, 3, Some(2)), false));
     assert_eq!(follower.next().await, (said(&site, 2, Some(1)), false), "it went back by itself");
 
-    // No client can say so, whatever its rights, and what it says is not passed on.
+    // No client may publish on the model topic, whatever its permissions.
     let mut liar = mqtt::Client::connect(site.node.mqtt, mqtt::Options::new("liar")).await;
     let id = liar.publish("plant/models/anomaly", "{\"version\":9}", 1).await;
     let mqtt::Reply::Puback { id: answered, reason, .. } = liar.next().await else { panic!("no PUBACK") };
@@ -157,26 +157,26 @@ async fn a_version_that_is_taken_back_leaves_a_way_back_and_followers_on_mqtt_kn
     let refused = dying.next_or_end().await;
     assert!(!matches!(refused, Some(mqtt::Reply::Connack { reason: 0, .. })), "a will on it: {refused:?}");
 
-    // An operator goes back once more: to the one before the one that the gateway went back to.
+    // After the automatic revert, an operator rolls back one more version.
     let begun = Instant::now();
     let (code, out, err) = site.cli(&["rollback", "anomaly"]);
     println!("rollback after the gateway had gone back: {:?}", begun.elapsed());
-    assert_eq!((code, out.as_str()), (0, "version 1 of anomaly is in use\n"), "{err}");
+    assert_eq!((code, out.as_str()), (0, "version 1 of anomaly is now active\n"), "{err}");
     assert_eq!(follower.next().await, (said(&site, 1, None), false));
     assert!(site.current("anomaly").as_ref() == Some(&one.file));
     let (code, _, err) = site.cli(&["rollback", "anomaly"]);
-    assert!(code == 75 && err.contains("no version before the one in use; assign the one that it should be"), "{err}");
+    assert!(code == 75 && err.contains("no previous version to roll back to; assign the version that you want"), "{err}");
 
-    // On a stopped gateway, and what is retained is right when it runs again.
+    // Roll back on a stopped gateway; the retained message is correct after the restart.
     let number = site.assign(vec![two.assigned(Mode::Active)]).await;
     assert_eq!(site.outcome(number, &two).await, active());
     assert_eq!(site.node.process.terminate(SOON), Some(0));
     let begun = Instant::now();
     let (code, out, err) = site.cli(&["rollback", "anomaly"]);
     println!("rollback on a stopped gateway: {:?}", begun.elapsed());
-    assert_eq!((code, out.as_str()), (0, "version 1 of anomaly is in use\n"), "{err}");
+    assert_eq!((code, out.as_str()), (0, "version 1 of anomaly is now active\n"), "{err}");
     let (code, _, err) = site.cli(&["rollback", "other"]);
-    assert!(code == 75 && err.contains("other has no version before the one in use"), "{code} {err}");
+    assert!(code == 75 && err.contains("other has no previous version to roll back to"), "{code} {err}");
     site.node.restart();
     assert_eq!(Follower::new(&site, "another").await.next().await, (said(&site, 1, None), true));
     assert!(site.current("anomaly").as_ref() == Some(&one.file), "a start does not undo it");

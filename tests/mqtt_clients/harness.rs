@@ -1,4 +1,4 @@
-//! A gateway with every kind of listener, and clients as child processes that may not take for ever.
+//! Test harness: a gateway with every kind of listener, and client processes with timeouts.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -13,21 +13,21 @@ use crate::support::process::{Tidegate, output_file};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
-/// How long a start, or a client's whole story, may take on a busy machine.
+/// Timeout for a start or a whole client scenario on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Messages of the story that paho_story.py, mqttjs_story.mjs and rumqtt.rs tell: three qualities of service, one retained, three that
-/// wait, a will, and one of a device with a password.
+/// Number of messages in the scenario of paho_story.py, mqttjs_story.mjs and rumqtt.rs: one per QoS, one retained,
+/// three queued, a will, and one with a password.
 pub const STORY: u64 = 3 + 1 + 3 + 1 + 1;
 
-/// A gateway that lets everybody in, and knows the device press-7 with the password "right".
+/// A gateway that admits anonymous clients, and the device press-7 with the password "right".
 pub struct Gate {
     pub process: Tidegate,
     pub tcp: u16,
     pub tls: u16,
     pub ws: u16,
     pub wss: u16,
-    /// The authority of its certificate.
+    /// CA certificate for the TLS listeners.
     pub ca: PathBuf,
     pub dir: TempDir,
 }
@@ -67,7 +67,8 @@ impl Gate {
         self.process.get("/v1/status").unwrap()["lanes"][0]["last_seq"].as_u64().unwrap()
     }
 
-    /// Waits until as many messages are in the outbox, for what is sent with QoS 0 or left as a will; there are no more.
+    /// Waits until the outbox has exactly `messages` events. QoS 0 messages and wills have no acknowledgment to wait
+    /// for.
     pub fn stores(&mut self, messages: u64) {
         self.process.wait_for("to store the messages", PATIENCE, |p| {
             p.get("/v1/status").is_some_and(|s| s["lanes"][0]["last_seq"].as_u64() >= Some(messages))
@@ -76,7 +77,7 @@ impl Gate {
     }
 }
 
-/// A client's process, with what it says in a file.
+/// A client process whose output goes to a file.
 pub struct Running {
     name: String,
     child: Child,
@@ -96,12 +97,12 @@ impl Running {
         Self { name: name.to_owned(), child, output }
     }
 
-    /// What it has said so far.
+    /// Returns the output so far.
     pub fn said(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.output).unwrap()).into_owned()
     }
 
-    /// Waits until it has said this.
+    /// Waits until the output contains `words`.
     pub fn says(&mut self, words: &str) {
         let end = Instant::now() + PATIENCE;
         while !self.said().contains(words) {
@@ -110,7 +111,7 @@ impl Running {
         }
     }
 
-    /// Waits for its end: exit code, and what it said.
+    /// Waits for the process to exit and returns its exit code and output.
     pub fn ends(mut self, within: Duration) -> (i32, String) {
         let end = Instant::now() + within;
         loop {
@@ -122,7 +123,6 @@ impl Running {
         }
     }
 
-    /// kill -9
     pub fn kill9(mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -136,7 +136,7 @@ impl Drop for Running {
     }
 }
 
-/// Runs a client's whole story.
+/// Runs a client scenario and asserts that it succeeds.
 pub fn succeeds(command: &mut Command, gate: &Gate, name: &str) {
     let (code, said) = Running::start(command, gate.dir.path(), name).ends(PATIENCE);
     assert_eq!(code, 0, "{name}:\n{said}");

@@ -1,5 +1,7 @@
-//! Eclipse Paho's interoperability suites, where TIDEGATE_TEST_PAHO names a checkout of eclipse/paho.mqtt.testing:
-//! its licence is not ours, we know of no package registry that has it, and it takes minutes.
+//! Runs Eclipse Paho's interoperability suites if TIDEGATE_TEST_PAHO names a checkout of eclipse/paho.mqtt.testing.
+//!
+//! They are optional because they have a different license, are in no package registry that we know of, and take
+//! minutes.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! Everybody else's MQTT clients at the real binary: each publishes, subscribes, is absent, dies and is refused as a device
-//! is, and what it was told was stored is in the outbox.
+//! Tests third-party MQTT clients against the real binary: publish, subscribe, offline sessions, wills and denied
+//! logins. Every acknowledged message must be in the outbox.
 
 mod harness;
 mod interoperability;

@@ -16,7 +16,7 @@ struct Site<'a> {
 
 impl Site<'_> {
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
-        // Into a file they write when their buffer is full.
+        // Force line buffering; the tools otherwise buffer output to a file.
         let mut command = Command::new("stdbuf");
         command.args(["-oL", program, "-h", "localhost", "-V", self.version]);
         if !arguments.contains(&"-p") {
@@ -32,7 +32,7 @@ impl Site<'_> {
         Running::start(&mut self.command(program, arguments), self.gate.dir.path(), &name)
     }
 
-    /// `mosquitto_sub`, once it has its subscription.
+    /// Starts `mosquitto_sub` and waits until it has subscribed.
     fn subscribed(&mut self, arguments: &[&str]) -> Running {
         let mut sub = self.start("mosquitto_sub", &[&["-d", "-F", "got %t %p %q %r"], arguments].concat());
         sub.says("Subscribed (mid:");
@@ -52,7 +52,7 @@ impl Site<'_> {
     }
 }
 
-/// The messages that `mosquitto_sub` says it got.
+/// Extracts the received messages from `mosquitto_sub`'s output.
 fn got(said: &str) -> Vec<&str> {
     said.lines().filter_map(|line| line.strip_prefix("got ")).collect()
 }
@@ -73,7 +73,7 @@ fn each_quality_of_service_arrives_and_is_stored() {
         let all =
             ["m/0/tcp a 0 0", "m/0/tls b 0 0", "m/1/tcp a 1 0", "m/1/tls b 1 0", "m/2/tcp a 2 0", "m/2/tls b 2 0"];
         let mut found = got(&said);
-        // QoS 0 is not acknowledged, so that its publisher is gone before it has arrived.
+        // A QoS 0 publisher may exit before its message arrives, so the order varies.
         found.sort_unstable();
         assert_eq!((code, &found[..]), (0, &[&all[..], &["m/mine c 1 0"]].concat()[..]), "{said}");
         let (code, said) = site.refused();
@@ -92,7 +92,7 @@ fn what_is_retained_or_waits_or_was_left_behind_arrives() {
         let (code, said) = site.subscribed(&["-t", "m/#", "-q", "1", "-C", "1"]).ends(PATIENCE);
         assert_eq!((code, &got(&said)[..]), (0, &["m/state kept 1 1"][..]), "{said}");
 
-        // 5.0 has to ask for a session that lasts.
+        // MQTT 5.0 needs a session expiry for a persistent session.
         let expiry: &[&str] = if version == "mqttv5" { &["-x", "60"] } else { &[] };
         let absent = [&["-i", "absent", "-c", "-q", "2", "-t", "queue/#"], expiry].concat();
         let (code, said) = site.start("mosquitto_sub", &[&absent[..], &["-E"]].concat()).ends(PATIENCE);
@@ -101,7 +101,7 @@ fn what_is_retained_or_waits_or_was_left_behind_arrives() {
             site.publish("queue/x", payload, qos, &[]);
         }
         let (code, said) = site.subscribed(&[&absent[..], &["-C", "3"]].concat()).ends(PATIENCE);
-        // A message with QoS 2 counts for the client once it is released, which later ones may overtake: so it is the last.
+        // The client delivers a QoS 2 message only on PUBREL, which later messages may overtake, so it is sent last.
         let queued = ["queue/x a 1 0", "queue/x b 1 0", "queue/x c 2 0"];
         assert_eq!((code, &got(&said)[..]), (0, &queued[..]), "{said}");
 

@@ -1,4 +1,4 @@
-//! MQTT.js; the story is in mqttjs_story.mjs.
+//! Tests MQTT.js with the scenario in mqttjs_story.mjs.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Eclipse Paho's Python client; the story is in paho_story.py.
+//! Tests Eclipse Paho's Python client with the scenario in paho_story.py.
 
 use std::process::Command;
 

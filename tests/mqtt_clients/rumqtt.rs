@@ -1,4 +1,5 @@
-//! rumqttc, both of its clients. Each is driven by hand: nothing happens to a client while nobody waits for it.
+//! Tests both rumqttc clients. Their event loops are polled manually, so a client only makes progress while the test
+//! waits for it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use super::harness::{Gate, PATIENCE, STORY};
 /// Topic, payload, quality of service, retain.
 type Message = (String, String, u8, bool);
 
-/// The same words for two libraries with the same names.
+/// Expands the same scenario for both clients, whose APIs use the same names.
 macro_rules! story {
     () => {
         struct Device {
@@ -44,7 +45,7 @@ macro_rules! story {
                 tokio::time::timeout(PATIENCE, self.events.poll()).await.expect("something happens")
             }
 
-            /// Polls until `done`; messages that come meanwhile wait.
+            /// Polls until `done`, queuing messages that arrive meanwhile.
             async fn until(&mut self, done: impl Fn(&Event) -> bool) -> Event {
                 loop {
                     let event = self.poll().await.unwrap();

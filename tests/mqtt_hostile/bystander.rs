@@ -1,4 +1,4 @@
-//! An honest client beside the hostile ones.
+//! A well-behaved client that runs alongside the hostile ones.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::support::mqtt::{Client, Options, Reply};
 /// Longest wait for one exchange. Generous: the machine is shared, and the hostile clients keep it busy.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Publishes to itself.
+/// A client that subscribes to its own messages.
 pub struct Bystander {
     client: Client,
     count: u64,

@@ -1,4 +1,4 @@
-//! Floods of valid packets: each is bounded by a limit of the configuration, and slows others down only a little.
+//! Tests that floods of valid packets are bounded by configured limits and barely slow down other clients.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use super::gateway::{Flooder, Gateway};
 use crate::support::eventually;
 use crate::support::mqtt::{Client, Options, Reply, packet, publish_bytes, text};
 
-/// Honest clients wait less than this for one exchange in any flood. In a debug build on a busy machine it is some hundred
-/// milliseconds.
+/// Maximum time for a well-behaved client's exchange during a flood. A debug build on a busy machine takes a few
+/// hundred milliseconds.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 fn subscribe(id: u16, filters: &[&str], qos: u8) -> Vec<u8> {
@@ -88,7 +88,7 @@ async fn subscriptions_that_come_and_go() {
             flooder.end().await
         })
         .await;
-    // Beyond a hundred they are refused one by one, and the client stays.
+    // Filters beyond the first 100 are rejected individually, and the client stays connected.
     assert_eq!((heard.packets[9], heard.packets[11]), (10_000, 5_000));
     assert!(waited < WAIT_MAX, "{waited:?}");
 }
@@ -113,7 +113,7 @@ async fn retained_messages_on_ever_new_topics_and_subscriptions_that_fetch_them_
     assert!(waited < WAIT_MAX, "{waited:?}");
     let retained = gateway.metric("retained_messages");
     assert!((5_000.0..=10_000.0).contains(&retained), "{retained}");
-    // Each filter asks for all of them.
+    // Each filter matches all retained messages.
     for qos in [0, 1] {
         let (heard, waited) = gateway
             .under(async move {
@@ -192,7 +192,7 @@ async fn topic_aliases() {
         body.extend(alias.to_be_bytes());
         packet(0x30, &body)
     };
-    // Above the maximum, and never taught.
+    // Aliases above the maximum, and aliases that were never set.
     for (topic, alias, reason) in [("flood/x", 17, 0x94), ("", 3, 0x82), ("", 17, 0x94), ("flood/x", 65_535, 0x94)] {
         let mut client = Client::connect(tcp, Options::new("a")).await;
         client.write(&with_alias(topic, alias)).await;
@@ -200,7 +200,7 @@ async fn topic_aliases() {
     }
     let (_, waited) = gateway
         .under(async move {
-            // Taught anew again and again: the last topic is all that stays.
+            // Aliases are reassigned repeatedly; only the last topic is kept.
             let mut flooder = Flooder::connect(tcp, Options::new("flooder")).await;
             for round in 0..40 {
                 let mut bytes = Vec::new();
@@ -229,9 +229,9 @@ async fn acknowledgements_of_what_was_never_sent_and_exchanges_that_are_never_en
             flooder.hear(6, 10_000).await;
             flooder.hear(7, 10_000).await;
             let answered = flooder.end().await;
-            // 3.1.1 knows no receive maximum, but what is never released ends at ten times ours.
+            // MQTT 3.1.1 has no receive maximum, so unreleased messages are capped at ten times ours.
             let mut flooder = Flooder::connect(tcp, Options::v311("open").stays()).await;
-            // Heard before the end: what lies unread when the connection is reset is lost.
+            // Read the replies first, because a connection reset discards unread data.
             let mut id = 0;
             while id < 150 {
                 id += 1;
@@ -264,7 +264,7 @@ async fn a_client_that_asks_and_never_reads_the_answers() {
             }
             let ask = |mut client: Client| async move {
                 let pings = [0xC0, 0].repeat(1 << 20);
-                // It is not read any more once nothing more fits into its socket.
+                // The gateway stops reading from a client whose socket buffer is full.
                 let _ = tokio::time::timeout(Duration::from_secs(3), client.write(&pings)).await;
             };
             futures_util::future::join_all(clients.into_iter().map(ask)).await;

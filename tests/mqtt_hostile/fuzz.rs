@@ -1,6 +1,6 @@
-//! The whole way in under damaged bytes: sockets, connections, broker, journal and outbox, in this process.
+//! Fuzzes the whole MQTT ingest path in-process: sockets, connections, broker, journal and outbox.
 //!
-//! `TIDEGATE_FUZZ_CASES` sets how many; a failure names the seed and the numbers of the batch that repeat it.
+//! `TIDEGATE_FUZZ_CASES` sets the number of cases. A failure prints the seed and case range that reproduce it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,20 +23,20 @@ use crate::support::{eventually, setting};
 
 const CASES_IN_CI: u64 = 40_000;
 
-/// After so many the gateway is looked at.
+/// Number of cases between checks of the gateway.
 const BATCH: u64 = 20_000;
 
-/// Clients at once.
+/// Number of concurrent clients.
 const CLIENTS: u64 = 48;
 
-/// A client that has closed, or was told to go, and is still served after this hangs.
+/// A connection that is still open this long after its close counts as hung.
 const END_MAX: Duration = Duration::from_secs(20);
 
-/// The resident memory may grow by this after the first batch: queues, retained messages and the outbox's cache within their limits,
-/// which [`small`] sets.
+/// Allowed growth of resident memory after the first batch. Covers queues, retained messages and the outbox cache at
+/// the limits set by [`small`].
 const GROWTH_BYTES_MAX: u64 = 96 << 20;
 
-/// Limits that the cases reach.
+/// Sets limits low enough for the cases to reach them.
 fn small(config: &mut EdgeConfig) {
     config.outbox.durability = Durability::Os;
     config.outbox.max_bytes = 256 << 20;
@@ -73,7 +73,7 @@ async fn damaged_bytes_end_their_own_connection_and_nothing_else() {
         }
         clients.await.unwrap();
         honest.exchange().await;
-        // As an uplink would.
+        // Confirm events as an uplink would.
         let uplink = gate.outbox.reader(&lane).unwrap();
         uplink.confirm(uplink.last_durable());
         look(&gate, &panics, seed, batch, end).await;
@@ -94,7 +94,7 @@ async fn damaged_bytes_end_their_own_connection_and_nothing_else() {
         }
     }
     assert!(gate.tasks.failure().is_none());
-    // Most cases are stopped early; enough are not.
+    // Most cases are rejected early, but enough must reach the broker.
     for (packet, share) in [("connect", 3), ("publish", 20), ("subscribe", 100), ("pubrel", 500)] {
         let n = gate.metric(&format!("tidegate_mqtt_packets_received_total{{type=\"{packet}\"}}"));
         println!("{n} {packet} packets were understood");
@@ -102,7 +102,7 @@ async fn damaged_bytes_end_their_own_connection_and_nothing_else() {
     }
 }
 
-/// One client: sends its bytes, in one piece or several, and waits for the end or not.
+/// Runs one client, which may split its bytes and may wait for the connection to close.
 async fn hostile(tcp: SocketAddr, ws: SocketAddr, seed: u64, number: u64) {
     let mut random = Random::seeded(seed ^ number.rotate_left(32));
     let over_ws = random.below(8) == 0;
@@ -128,7 +128,7 @@ async fn hostile(tcp: SocketAddr, ws: SocketAddr, seed: u64, number: u64) {
     assert!(ended.is_ok(), "case {number} of seed {seed} is still served after {END_MAX:?}");
 }
 
-/// Everything is as it was before.
+/// Asserts that nothing panicked and that the batch left no state behind.
 async fn look(gate: &Gate, panics: &AtomicU64, seed: u64, first: u64, end: u64) {
     let replay = format!("TIDEGATE_TEST_SEED={seed} TIDEGATE_FUZZ_FIRST={first} TIDEGATE_FUZZ_CASES={}", end - first);
     assert_eq!(panics.load(Ordering::Relaxed), 0, "something panicked: {replay}");
@@ -139,7 +139,7 @@ async fn look(gate: &Gate, panics: &AtomicU64, seed: u64, first: u64, end: u64) 
     eventually(&format!("all sessions have ended: {replay}"), END_MAX, sessions, |n| *n == 1).await;
     let counts = gate.hub.counts();
     assert_eq!((counts.subscriptions, counts.shared_subscriptions), (1, 0), "{replay}");
-    // The honest client's last acknowledgement may still be on its way.
+    // The well-behaved client's last acknowledgment may still be in flight.
     let queued = || (gate.hub.counts().queued, gate.hub.counts().queued_bytes);
     eventually(&format!("nothing waits: {replay}"), END_MAX, queued, |q| *q == (0, 0)).await;
     assert!(counts.retained <= 200 && counts.retained_bytes <= 256 << 10, "{counts:?}: {replay}");
@@ -150,7 +150,7 @@ async fn look(gate: &Gate, panics: &AtomicU64, seed: u64, first: u64, end: u64) 
     assert!(open <= 1.0, "{open} connections are counted: {replay}");
 }
 
-/// Panics of this process from now on, but for those of tests that run beside this one.
+/// Counts panics in this process from now on, except those of concurrent tests.
 fn count_panics() -> Arc<AtomicU64> {
     let count = Arc::new(AtomicU64::new(0));
     let (counter, hook) = (count.clone(), std::panic::take_hook());

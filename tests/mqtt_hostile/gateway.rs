@@ -1,4 +1,4 @@
-//! The built binary with small limits, attacked and looked at from outside.
+//! Runs the built binary with small limits and observes it from outside during attacks.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -23,14 +23,14 @@ use crate::support::process::Tidegate;
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const READY: Duration = Duration::from_secs(60);
 
-/// Longest wait for the end of what an attack left behind.
+/// Timeout for the gateway to clean up after an attack.
 const RECOVERY: Duration = Duration::from_secs(40);
 
 /// `mqtt.connect_timeout`
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Resident memory, above that before the attack: all that `[mqtt]` below lets sessions and retained messages have, the 64 MiB for
-/// large packets and messages on their way to the disk, the outbox's stores in memory, and as much again for the allocator.
+/// Allowed growth of resident memory during an attack. Covers the `[mqtt]` limits below, 64 MiB for large packets and
+/// messages in flight to disk, the outbox's cached segments, and as much again for the allocator.
 pub const GROWTH_BYTES_MAX: u64 = 160 << 20;
 
 const SECTION: &str = "connect_timeout = \"2s\"\nmax_sessions = 400\nsession_expiry_max = \"2s\"\nmax_queued = 200\n\
@@ -61,7 +61,7 @@ impl Gateway {
         Self { process, tcp, tls, ws, authority, _dir: dir }
     }
 
-    /// Lets `attack` run beside an honest client, and looks at everything after it. Longest wait of the honest client.
+    /// Runs `attack` alongside a well-behaved client, then checks the gateway. Also returns that client's longest wait.
     pub async fn under<T: Send + 'static>(&self, attack: impl Future<Output = T> + Send + 'static) -> (T, Duration) {
         let mut honest = Bystander::connect(self.tcp).await;
         honest.exchange().await;
@@ -82,7 +82,7 @@ impl Gateway {
         eventually("nothing waits any more", RECOVERY, queued, |q| *q == (0.0, 0.0, 0.0)).await;
         assert_eq!(self.metric("subscriptions"), 1.0);
         honest.exchange().await;
-        // One or two more may be open: of HTTP, of a store.
+        // HTTP connections and outbox segments may add a few files.
         assert!(self.files() <= files + 8, "{} files are open, {files} before", self.files());
         let log = self.process.log();
         assert!(!log.contains("panicked"), "{}", self.process.log_tail());
@@ -102,23 +102,23 @@ impl Gateway {
     }
 }
 
-/// Writes what it likes while what comes is read and thrown away.
+/// A client that writes arbitrary bytes while a task reads and counts the replies.
 pub struct Flooder {
     write: OwnedWriteHalf,
     read: JoinHandle<Heard>,
     so_far: watch::Receiver<[u64; 16]>,
 }
 
-/// What came until the end.
+/// Packets received until the connection closed.
 #[derive(Clone, Debug, Default)]
 pub struct Heard {
-    /// Packets by the upper half of their first byte.
+    /// Packet counts by packet type.
     pub packets: [u64; 16],
     pub last: Vec<Reply>,
 }
 
 impl Flooder {
-    /// With a session.
+    /// Connects and sends CONNECT.
     pub async fn connect(address: SocketAddr, options: Options) -> Self {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(&options.bytes()).await.unwrap();
@@ -142,18 +142,18 @@ impl Flooder {
         Self { write, read, so_far }
     }
 
-    /// `false`: it is closed.
+    /// Returns `false` if the connection is closed.
     pub async fn write(&mut self, bytes: &[u8]) -> bool {
         self.write.write_all(bytes).await.is_ok()
     }
 
-    /// Waits until so many packets of a kind came, or the server closed.
+    /// Waits until `count` packets of type `kind` have arrived or the server has closed.
     pub async fn hear(&mut self, kind: usize, count: u64) {
         let enough = self.so_far.wait_for(|packets| packets[kind] >= count);
         let _ = timeout(RECOVERY, enough).await.unwrap_or_else(|_| panic!("not {count} packets of kind {kind}"));
     }
 
-    /// Closes its half, and returns what came until the other half was closed.
+    /// Shuts down the write side and returns everything received until the server closes.
     pub async fn end(mut self) -> Heard {
         let _ = self.write.shutdown().await;
         timeout(RECOVERY, self.read).await.expect("an end in time").unwrap()

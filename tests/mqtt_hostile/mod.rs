@@ -1,5 +1,5 @@
-//! Hostile clients at the MQTT ports: damaged bytes by the million, half packets, drips, floods, sudden ends. Whatever they do,
-//! nothing panics, memory stays within its limits, and an honest client beside them is served.
+//! Tests hostile MQTT clients: corrupt bytes, partial packets, slow writes, floods and abrupt closes. Nothing may
+//! panic, memory must stay within limits, and a well-behaved client must be served.
 
 mod bystander;
 mod floods;

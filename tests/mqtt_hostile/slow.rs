@@ -1,4 +1,4 @@
-//! Clients that are slow, half, or too large: each is ended in time, or holds only what it may.
+//! Tests that slow clients and partial or oversized packets time out or stay within memory limits.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::support::mqtt_mutator::frame;
 const UPGRADE: &[u8] = b"GET /mqtt HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
     Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n";
 
-/// An end that was due is expected within this beyond its time, on a busy machine.
+/// Tolerance for a late timeout on a busy machine.
 const LATE_MAX: Duration = Duration::from_secs(15);
 
 /// Sends a byte a second, and returns when the server closes.
@@ -66,7 +66,7 @@ async fn whoever_does_not_connect_in_time_is_ended() {
                             drip(stream, Vec::new()).await;
                         }
                         2 => drip(tcp(plain).await, Vec::new()).await,
-                        // Half a ClientHello, by and by.
+                        // Part of a ClientHello, sent slowly.
                         3 => drip(tcp(tls).await, b"\x16\x03\x01\x02\x00\x01\x00\x01\xFC\x03\x03".to_vec()).await,
                         4 => {
                             let name = ServerName::try_from("localhost").unwrap();
@@ -79,7 +79,7 @@ async fn whoever_does_not_connect_in_time_is_ended() {
                             stream.write_all(UPGRADE).await.unwrap();
                             drip(stream, frame(0x82, &half, true)).await;
                         }
-                        // Pings and empty fragments for ever, and never a CONNECT.
+                        // Endless pings and empty fragments, but no CONNECT.
                         _ => {
                             let mut stream = tcp(ws).await;
                             stream.write_all(UPGRADE).await.unwrap();
@@ -107,14 +107,14 @@ async fn whoever_does_not_connect_in_time_is_ended() {
     assert!(longest < CONNECT_TIMEOUT + LATE_MAX, "one was served for {longest:?}");
 }
 
-/// What waits for their sockets is bounded over all of them, and who reads gets his.
+/// Pending output is bounded across all clients, and clients that read still get their messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_that_ask_for_a_large_message_and_never_read_it() {
     const READERS: usize = 3;
     let gateway = Gateway::start();
     let tcp = gateway.tcp;
     let mut publisher = Client::connect(tcp, Options::new("publisher")).await;
-    // More than the kernel takes for a client that does not read.
+    // More than the kernel buffers for a client that does not read.
     for topic in ["flood/1", "flood/2", "flood/3", "flood/4"] {
         let id = publisher.retain(topic, &vec![b'x'; 1_000_000]).await;
         publisher.puback(id).await;
@@ -124,7 +124,7 @@ async fn many_that_ask_for_a_large_message_and_never_read_it() {
         .under(async move {
             let mut mute = Vec::new();
             for n in 0..300 {
-                // With a small window the kernel takes little of it.
+                // A small receive window keeps the kernel from buffering much.
                 let socket = TcpSocket::new_v4().unwrap();
                 socket.set_recv_buffer_size(4096).unwrap();
                 let stream = socket.connect(tcp).await.unwrap();
@@ -140,7 +140,7 @@ async fn many_that_ask_for_a_large_message_and_never_read_it() {
                 reader.publish_and_wait("flood/small", "small").await;
                 read += usize::from(reader.next().await.payload() == b"small");
             }
-            // A third of them goes: there is room again.
+            // Disconnect a third of them to free memory.
             mute.truncate(200);
             read
         })
@@ -174,8 +174,8 @@ async fn half_a_message_ends_with_the_keep_alive_and_a_subscribe_that_is_too_lar
         .await;
 }
 
-/// 150 times 900 KB are more than the 32 MiB that the beginnings of large packets may take in all; found when the messages of
-/// honest clients had the same 64 MiB, and were refused.
+/// 150 partial packets of 900 KB exceed their shared 32 MiB budget. Regression test: they once shared 64 MiB with
+/// well-behaved clients' messages, which were then rejected.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_beginnings_of_many_large_messages_stay_within_the_memory_for_all() {
     let gateway = Gateway::start();
@@ -196,7 +196,7 @@ async fn the_beginnings_of_many_large_messages_stay_within_the_memory_for_all() 
                 // It may be closed already.
                 let _ = client.try_write(rest).await;
             }
-            // Told that the server is busy, or closed; the others are waited for.
+            // Some clients get "server busy" or are closed; the rest stay open.
             let refused = clients.iter_mut().map(|(client, _)| timeout(Duration::from_secs(2), client.ends()));
             busy += futures_util::future::join_all(refused).await.iter().filter(|end| end.is_ok()).count();
             busy
@@ -206,7 +206,7 @@ async fn the_beginnings_of_many_large_messages_stay_within_the_memory_for_all() 
     assert!(busy > 0, "the limit was not reached");
 }
 
-/// Every beginning of a whole conversation, over TCP and WebSocket, cut by a close and by a reset.
+/// Sends every prefix of a full session over TCP and WebSocket, ending with a close or a reset.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_goes_at_any_byte_leaves_nothing() {
     let gateway = Gateway::start();
@@ -229,7 +229,7 @@ async fn a_client_that_goes_at_any_byte_leaves_nothing() {
                         let mut stream = tcp(address).await;
                         let _ = stream.write_all(&bytes[..end]).await;
                         if end % 2 == 0 {
-                            // Unread answers make it a reset.
+                            // Closing with unread replies sends a reset.
                             tokio::task::yield_now().await;
                         } else {
                             let _ = stream.shutdown().await;

@@ -1,4 +1,4 @@
-//! What is acknowledged, when, in which order, and what is refused with which reason.
+//! Tests the timing and order of MQTT acknowledgments, and the reason codes of rejections.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ async fn pubacks_keep_their_order_over_lanes_and_local_topics() {
     assert_eq!((gate.last("alarms"), gate.last("rest")), (30, 30));
 }
 
-/// As many as a client sends at once, of any version: answers keep the order [MQTT-4.6.0-2].
+/// Acknowledgments stay in order [MQTT-4.6.0-2] however many messages a client pipelines, in any protocol version.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_waits_for_the_answer_to_an_earlier_message_counts_as_memory() {
     const MESSAGES: u16 = 20_000;
@@ -134,7 +134,7 @@ async fn one_that_is_too_large_or_no_event_is_refused_and_the_others_are_stored(
     assert_eq!(gate.metric("tidegate_mqtt_refused_total{reason=\"too-large\"}"), 1.0);
 }
 
-/// Cut off, a client of 3.1.1 would come back with the same message for good, before everything else that it has.
+/// If disconnected, an MQTT 3.1.1 client would resend the same message forever, ahead of all others.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_that_can_never_be_stored_does_not_hold_up_a_client_of_3_1_1() {
     let gate = Gate::start(|c| {
@@ -172,7 +172,7 @@ async fn one_that_can_never_be_stored_does_not_hold_up_a_client_of_3_1_1() {
     }
 }
 
-/// Zigbee2MQTT with many devices retains a list of them that is larger than all its other messages.
+/// With many devices, Zigbee2MQTT retains a device list that is larger than any of its other messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_catalog_of_some_megabytes_is_stored_and_retained_by_default() {
     let gate = Gate::start(|_| {});
@@ -196,7 +196,7 @@ async fn a_catalog_of_some_megabytes_is_stored_and_retained_by_default() {
     assert_eq!(late.next().await.payload().len(), catalog.len());
 }
 
-/// Cut off, it would come back with the message, before everything else that it has.
+/// If disconnected, the client would resend the message ahead of all others.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_is_larger_than_a_packet_may_be_does_not_hold_up_its_client() {
     let gate = Gate::start(|c| c.mqtt.max_packet = 100_000);
@@ -223,7 +223,7 @@ async fn a_message_that_is_larger_than_a_packet_may_be_does_not_hold_up_its_clie
     assert_eq!(gate.metric("tidegate_mqtt_refused_total{reason=\"too-large\"}"), 6.0);
 }
 
-/// The session is kept here, and the client's own state is not (`mosquitto_pub -c`, paho without persistence).
+/// The broker keeps the session, but the client loses its state (`mosquitto_pub -c`, paho without persistence).
 #[tokio::test(flavor = "multi_thread")]
 async fn qos_2_under_a_packet_id_that_a_client_has_forgotten_is_another_message() {
     let gate = Gate::start(|_| {});
@@ -246,7 +246,7 @@ async fn qos_2_under_a_packet_id_that_a_client_has_forgotten_is_another_message(
         stored.sort_by_key(|n| n.parse::<u32>().unwrap());
         stored
     };
-    // One that got no PUBREC may be lost with its connection; those that did are all there, once.
+    // A message without PUBREC may be lost with its connection; all others are stored once.
     let stored = stored().await;
     let unique: std::collections::BTreeSet<_> = stored.iter().collect();
     assert_eq!(unique.len(), stored.len(), "{stored:?}");
@@ -275,10 +275,10 @@ async fn a_full_outbox_refuses_with_its_reason_and_local_messages_go_on() {
         }
         assert!(stored < 1000, "16 MiB are never full");
     };
-    assert!(text.contains("has used up its share of the disk") && text.contains("send it again later"), "{text}");
+    assert!(text.contains("has used up its share of the disk") && text.contains("retry later"), "{text}");
     client.publish_and_wait("local/x", "still here").await;
     assert_eq!(listener.next().await.payload(), b"still here");
-    // 3.1.1 has no words for it: the connection ends, and the client sends again.
+    // MQTT 3.1.1 has no error code, so the connection is closed and the client resends.
     let mut old = gate.connect(Options::v311("old")).await;
     old.publish("devices/d/reading", &payload, 1).await;
     assert!(old.ends().await);
@@ -316,7 +316,7 @@ async fn the_counters_say_what_happened() {
         ("mqtt_subscriptions", 1.0),
         ("mqtt_dropped_total{reason=\"slow\"}", 0.0),
     ] {
-        // A packet counts when it is with the kernel, and the client may have it before that.
+        // A packet is counted after the write, so the client may receive it first.
         let metric = || gate.metric(&format!("tidegate_{line}"));
         crate::support::eventually(line, Duration::from_secs(10), metric, |n| *n == value).await;
     }

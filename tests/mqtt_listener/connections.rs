@@ -1,4 +1,4 @@
-//! Connections that are many, slow, oversized, or open when the gateway stops.
+//! Tests MQTT connections that are numerous, slow, oversized, or open at shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -43,7 +43,7 @@ async fn a_packet_that_is_too_large_and_no_message_is_refused_from_its_first_byt
     assert!(client.ends().await);
 }
 
-/// Nothing is kept of it, and it may not take longer than any other.
+/// An oversized message is discarded as it arrives, under the usual read timeout.
 #[tokio::test]
 async fn a_message_that_is_too_large_costs_no_memory_and_is_not_waited_for() {
     let gate = Gate::start(|c| c.mqtt.max_packet = 2048);
@@ -54,7 +54,7 @@ async fn a_message_that_is_too_large_costs_no_memory_and_is_not_waited_for() {
     eventually("half of it is here", PATIENCE, received, |bytes| *bytes >= 50_000.0).await;
     assert!(gate.metric("tidegate_mqtt_memory_bytes") < 2048.0);
     tokio::time::pause();
-    // A minute, and 48 s for 48 KiB.
+    // The timeout is one minute plus 48 s for 48 KiB.
     tokio::time::advance(Duration::from_secs(100)).await;
     client.write(&publish[50_000..50_001]).await;
     tokio::time::advance(Duration::from_secs(10)).await;
@@ -69,11 +69,11 @@ async fn a_connect_has_256_kib() {
     // A remaining length of 256 KiB.
     connect.splice(1..2, [0x80, 0x80, 0x10]);
     client.write(&connect).await;
-    // Before its version is known there is nothing to say to it.
+    // No reply is possible before the protocol version is known.
     assert!(client.ends().await);
 }
 
-/// It holds a share of what all large packets may take.
+/// A partial packet holds part of the shared memory budget for large packets.
 #[tokio::test]
 async fn a_large_packet_that_does_not_come_on_is_not_waited_for() {
     let gate = Gate::start(|_| {});
@@ -83,7 +83,7 @@ async fn a_large_packet_that_does_not_come_on_is_not_waited_for() {
     let held = || gate.metric("tidegate_mqtt_memory_bytes");
     eventually("half of it is here", PATIENCE, held, |held| *held >= 50_000.0).await;
     tokio::time::pause();
-    // A minute, and 48 s for 48 KiB.
+    // The timeout is one minute plus 48 s for 48 KiB.
     tokio::time::advance(Duration::from_secs(100)).await;
     client.write(&publish[50_000..50_001]).await;
     assert!(held() >= 50_000.0);
@@ -96,7 +96,7 @@ async fn a_large_packet_that_does_not_come_on_is_not_waited_for() {
 async fn large_packets_of_one_address_that_do_not_end_leave_memory_for_those_of_another() {
     let gate = Gate::start(|_| {});
     let mut hogs = Vec::new();
-    // More than the 32 MiB that there are for all.
+    // Exceed the shared budget of 32 MiB.
     for n in 0..160 {
         let mut hog = gate.connect(Options::new(&format!("hog-{n}"))).await;
         let publish = hog.publish_bytes("t", &[b'x'; 260_000], 0, false, false, 1);
@@ -104,7 +104,7 @@ async fn large_packets_of_one_address_that_do_not_end_leave_memory_for_those_of_
         let _ = hog.try_write(&publish[..250_000]).await;
         hogs.push(hog);
     }
-    // Until the first is refused: the limit is reached.
+    // The first rejection shows that the limit is reached.
     select_all(hogs.iter_mut().map(|hog| Box::pin(hog.next_or_end()))).await;
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
@@ -137,7 +137,7 @@ async fn a_slow_consumer_disturbs_nobody() {
     let mut quick = gate.connect(Options::new("quick")).await;
     quick.subscribe("t", 1).await;
     let mut publisher = gate.connect(Options::new("publisher")).await;
-    // 40 MB: more than all buffers between us and it.
+    // 40 MB is more than all buffers on the way to the slow client.
     let payload = vec![b'x'; 100_000];
     let begun = Instant::now();
     for _ in 0..MESSAGES {
@@ -161,13 +161,13 @@ async fn what_a_client_says_is_heard_while_much_waits_for_it() {
     let mut reader = gate.connect(Options::new("reader")).await;
     reader.subscribe("t", 0).await;
     let mut publisher = gate.connect(Options::new("publisher")).await;
-    // 20 MB: the kernel keeps some 4 MB of it for a client that does not read, the others wait in the broker.
+    // The kernel buffers about 4 MB of the 20 MB; the rest is queued in the broker.
     let payload = vec![b'x'; 100_000];
     for _ in 0..MESSAGES {
         publisher.publish_and_wait("t", &payload).await;
     }
     reader.write(&[0xC0, 0]).await;
-    // From here on there is always something to deliver, until there is nothing.
+    // The broker now has output pending until the queue is empty.
     let mut before = 0;
     while let Reply::Publish { .. } = reader.next().await {
         before += 1;
@@ -189,14 +189,14 @@ async fn beyond_the_cap_connections_wait_and_are_served_later() {
     assert_eq!(second.next().await, Reply::Connack { present: false, reason: 0 });
 }
 
-/// What 10,000 may cost in all is 120 MB, of which 8 MB is the process itself.
+/// Memory limit per idle connection: 10,000 may use 120 MB, including 8 MB for the process itself.
 const BYTES_PER_CONNECTION_MAX: u64 = 11 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_connection_takes_little_memory() {
     let count = crate::support::setting("TIDEGATE_TEST_CONNECTIONS", 2000);
     let edge = super::kill::Edge::start();
-    // What is made once: threads, their buffers, the first commit.
+    // Exclude one-time costs: threads, their buffers and the first commit.
     let mut first = Client::connect(edge.mqtt, Options::new("first")).await;
     first.publish_and_wait("devices/d/r", "1").await;
     let before = edge.process.own_bytes();

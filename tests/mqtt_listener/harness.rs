@@ -1,4 +1,4 @@
-//! A gateway's MQTT way in, in this process.
+//! Test harness: an in-process MQTT server with an outbox.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// With the defaults, but for what `change` changes. Needs a runtime.
+    /// Starts a server with the default configuration, modified by `change`. Needs a runtime.
     pub fn start(change: impl FnOnce(&mut EdgeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
@@ -79,12 +79,11 @@ impl Gate {
         self.outbox.status().into_iter().find(|s| s.lane == lane).unwrap().last
     }
 
-    /// Everything in a lane.
     pub async fn stored(&self, lane: &str) -> Vec<Event> {
         events(&self.outbox, lane).await
     }
 
-    /// The value of a metric's line, by the line's beginning.
+    /// Returns the value of the metrics line that starts with `line`.
     pub fn metric(&self, line: &str) -> f64 {
         let text = self.metrics.text().unwrap();
         let found = text.lines().find_map(|l| l.strip_prefix(line)?.strip_prefix(' ')?.parse().ok());

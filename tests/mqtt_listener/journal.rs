@@ -1,4 +1,4 @@
-//! A journal that refuses: what it does not take is never acknowledged.
+//! Tests that nothing is acknowledged when the journal fails to store it.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::harness::Gate;
 use super::kill::Edge;
 use crate::support::mqtt::{Client, Options, Reply, packet, text};
 
-/// Nothing that promises anything may come, and the connection ends (5.0: with a word).
+/// Asserts that the connection closes without an acknowledgment. MQTT 5.0 may send DISCONNECT first.
 async fn is_not_answered(mut client: Client, what: &str) {
     loop {
         match client.next_or_end().await {
@@ -20,7 +20,7 @@ async fn is_not_answered(mut client: Client, what: &str) {
     }
 }
 
-/// Somebody who is away and has subscribed to everything with quality of service 1.
+/// Creates an offline session subscribed to `#` with QoS 1.
 async fn absent(gate: &Gate) {
     let mut client = gate.connect(Options::new("absent").stays()).await;
     client.subscribe("#", 1).await;
@@ -58,7 +58,7 @@ async fn what_the_journal_does_not_take_is_not_acknowledged() {
     let filter = [&[0, 9, 0][..], &text("a/b"), &[1]].concat();
     subscriber.write(&packet(0x82, &filter)).await;
     is_not_answered(subscriber, "SUBSCRIBE").await;
-    // What promises nothing goes on.
+    // Packets that need no durability still work.
     other.ping().await;
 
     let sessions = gate.hub.counts().sessions;
@@ -74,7 +74,7 @@ async fn what_the_journal_does_not_take_is_not_acknowledged() {
     assert_eq!(gate.hub.counts().sessions, sessions, "a client that was told no has no session");
 }
 
-/// What was only handed to the kernel is gone with the power.
+/// Data that was written but not synced is lost in a power cut.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_answer_that_promises_something_means_that_the_disk_was_waited_for() {
     let gate = Gate::start(|c| {

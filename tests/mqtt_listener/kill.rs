@@ -1,4 +1,4 @@
-//! What survives kill -9 of the process.
+//! Tests that MQTT state survives kill -9.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -64,7 +64,7 @@ async fn qos_2_is_stored_once_whenever_the_process_is_killed() {
         client.write(&again).await;
         assert!(matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. }));
         assert_eq!(edge.stored(), round, "sent twice, stored once");
-        // Received and not yet released: also that survives.
+        // The state between PUBREC and PUBREL survives too.
         edge.kill9_and_restart();
         let mut client = edge.connect(Options::new("a").stays()).await;
         assert!(client.present);

@@ -1,4 +1,5 @@
-//! What a client has sent before its connection ends counts, however soon it comes back and whatever ends the connection.
+//! Tests that packets sent before a connection ends are processed, however it ends and however soon the client
+//! reconnects.
 
 use tidegate_edge::ingest::mqtt::transport::Kind;
 use tokio::net::TcpStream;
@@ -8,7 +9,7 @@ use super::kill::Edge;
 use crate::support::eventually;
 use crate::support::mqtt::{Client, Options, PATIENCE, publish_bytes};
 
-/// DISCONNECT that says nothing more.
+/// A DISCONNECT packet without a reason code.
 const DISCONNECT: [u8; 2] = [0xE0, 0];
 
 /// Short connections of one client, one after the other.
@@ -46,7 +47,7 @@ async fn a_client_that_comes_back_at_once_loses_nothing_and_leaves_no_will() {
     assert_eq!(stored(&edge.process), Some(CONNECTIONS as u64));
 }
 
-/// Nor does it wait for CONNACK.
+/// The client does not even wait for CONNACK.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_waits_for_no_answer_loses_nothing() {
     let gate = Gate::start(|_| {});
@@ -56,7 +57,7 @@ async fn a_client_that_waits_for_no_answer_loses_nothing() {
         all.extend(publish_bytes(true, "devices/d/r", n.to_string().as_bytes(), 0, false, false, 0));
         all.extend(DISCONNECT);
         client.write(&all).await;
-        // Each waits for the one before it, and not for longer than a client would.
+        // Each connection waits for its predecessor, so keep that queue short.
         if n % 20 == 19 {
             eventually("all connections have ended", PATIENCE, || gate.hub.is_empty(), |is_empty| *is_empty).await;
         }
@@ -78,7 +79,7 @@ async fn a_session_that_disconnect_ends_is_not_there_for_the_next_connection() {
     }
 }
 
-/// Its socket answers PUBACK with a reset, as it has closed with answers unread.
+/// The client closes with unread data, so its socket answers PUBACK with a reset.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_closes_without_reading_its_answers_is_read_to_the_end() {
     const MESSAGES: usize = 1000;

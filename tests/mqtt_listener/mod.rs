@@ -1,4 +1,4 @@
-//! The MQTT way in over real sockets: what is acknowledged when, who is told what, and what survives.
+//! Tests the MQTT server over real sockets: acknowledgments, delivery and durability.
 
 mod acknowledgements;
 mod connections;

@@ -1,4 +1,4 @@
-//! Sessions, wills, retained messages, and who takes over from whom.
+//! Tests sessions, wills, retained messages and session takeover.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +34,7 @@ async fn the_will_of_a_client_that_vanishes_reaches_subscribers_and_the_outbox()
     })
     .await
     .unwrap();
-    // One that says goodbye leaves none.
+    // A clean DISCONNECT discards the will.
     gate.connect(Options::new("b").will("devices/d/state", "not said")).await.disconnect().await;
     witness.publish_and_wait("other", "").await;
     let stored = gate.stored("telemetry").await;
@@ -90,7 +90,7 @@ async fn retained_and_queued_messages_wait_for_their_subscriber() {
     }
 }
 
-/// Home Assistant subscribes to 78 filters for itself and to one for each entity, one packet each, and does not look at the answers.
+/// Home Assistant subscribes to 78 filters of its own plus one per entity, one packet each, and ignores the SUBACKs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_subscribes_like_home_assistant_hears_of_every_entity() {
     let gate = Gate::start(|_| {});

@@ -63,7 +63,7 @@ async fn packets_and_frames_have_nothing_to_do_with_each_other() {
     }
 }
 
-/// A frame is not gathered: what of it has come is part of a packet, and counted like any other.
+/// Frames are not buffered whole: a partial frame counts as a partial packet.
 #[tokio::test(flavor = "multi_thread")]
 async fn half_a_frame_is_counted_and_one_may_be_larger_than_a_packet() {
     let gate = Gate::start(|c| c.mqtt.max_packet = 200_000);

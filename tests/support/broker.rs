@@ -1,4 +1,4 @@
-//! A real standalone Pulsar for one test, through deploy/pulsar/pulsar.sh: own ports, own directory, gone when dropped.
+//! Runs a standalone Pulsar through deploy/pulsar/pulsar.sh, with its own ports and directory, until dropped.
 
 use std::path::PathBuf;
 use std::process::{Command, Output};
@@ -9,7 +9,6 @@ use tempfile::TempDir;
 use super::ports::free_ports;
 use super::proxy::Proxy;
 
-/// A running broker.
 pub struct Broker {
     name: String,
     port: u16,
@@ -20,36 +19,34 @@ pub struct Broker {
     proxy: Option<Proxy>,
 }
 
-/// How a broker is started.
 #[derive(Default)]
 pub struct Options {
-    /// Its and its cluster's name, where a test reads it; without: one made of its port.
+    /// Broker and cluster name; derived from the port by default.
     pub name: Option<&'static str>,
     /// `KEY=VALUE` for broker.conf.
     pub conf: Vec<String>,
-    /// Certificate, its key and the authority, as PEM files: the broker listens with TLS as well, for clients
-    /// and for the administration.
+    /// PEM files of the certificate, key and CA. Enables TLS for clients and the admin API.
     pub tls: Option<[PathBuf; 3]>,
     /// All clients come through a proxy: [`Broker::proxy`].
     pub proxied: bool,
-    /// A token for the administration, when `conf` turns authentication on.
+    /// Token for the admin API, if `conf` enables authentication.
     pub admin_token: Option<String>,
-    /// Java's, such as "2g"; without: 512 MB, enough for some hundred topics.
+    /// Java heap size, such as "2g". The default of 512 MB suffices for a few hundred topics.
     pub heap: Option<&'static str>,
 }
 
-/// What pulsar.sh ends with when a later try may succeed (EX_TEMPFAIL).
+/// Exit code of pulsar.sh when a retry may succeed (EX_TEMPFAIL).
 const NOT_READY: i32 = 75;
 
 static SHARED: Mutex<Weak<Broker>> = Mutex::new(Weak::new());
 
 impl Broker {
-    /// Starts one. Takes 3 to 15 s.
+    /// Starts a broker, which takes 3 to 15 s.
     pub fn start() -> Self {
         Self::start_with(Options::default())
     }
 
-    /// The one that tests of the same file share while any of them runs. Use topics or tenants of your own.
+    /// Returns the broker shared by concurrently running tests. Use your own topics or tenants.
     pub fn shared() -> Arc<Self> {
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         shared.upgrade().unwrap_or_else(|| {
@@ -59,13 +56,12 @@ impl Broker {
         })
     }
 
-    /// Starts one with more settings.
     pub fn start_with(options: Options) -> Self {
         let [port, web_port, bookie_port, tls_port, tls_web_port, proxy_port] = free_ports();
         let dir = tempfile::Builder::new().prefix("broker-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let name = options.name.map_or_else(|| format!("test-{port}"), str::to_owned);
         let tls_ports = options.tls.is_some().then_some([tls_port, tls_web_port]);
-        // It must listen before the broker starts, whose own health check comes through it.
+        // The proxy must listen first, because the broker's own health check goes through it.
         let proxy = options.proxied.then(|| Proxy::start(proxy_port, port));
         let broker = Self { name, port, web_port, tls_ports, dir, admin_token: options.admin_token.clone(), proxy };
         let mut arguments = vec!["--quick".to_owned()];
@@ -125,17 +121,16 @@ impl Broker {
         format!("http://127.0.0.1:{}", self.web_port)
     }
 
-    /// The token for its administration, as a file, if it wants one.
+    /// Returns the file with the admin token, if authentication is enabled.
     pub fn admin_token_file(&self) -> Option<PathBuf> {
         self.admin_token.is_some().then(|| self.dir.path().join("admin.token"))
     }
 
-    /// Name of the cluster.
     pub fn cluster(&self) -> &str {
         &self.name
     }
 
-    /// Its process, as long as it was not started again.
+    /// Returns the broker's process ID, which changes on restart.
     pub fn pid(&self) -> u32 {
         let text = std::fs::read_to_string(self.dir.path().join("pid")).unwrap();
         text.trim().parse().unwrap()
@@ -146,8 +141,10 @@ impl Broker {
         self.script("kill", &[]);
     }
 
-    /// Starts it again, after [`Broker::kill9`] or [`Broker::stop`]. A broker that does not become ready after a kill, as 4.0.7
-    /// does now and then on a busy machine, is killed once more by pulsar.sh: then the next start counts.
+    /// Restarts the broker after [`Broker::kill9`] or [`Broker::stop`].
+    ///
+    /// On a busy machine, Pulsar 4.0.7 sometimes does not become ready after a kill. pulsar.sh then kills it, and this
+    /// function tries once more.
     pub fn restart(&self) {
         let first = self.command("start", &[]).unwrap();
         if first.status.code() == Some(NOT_READY) {
@@ -161,7 +158,6 @@ impl Broker {
         }
     }
 
-    /// A clean stop.
     pub fn stop(&self) {
         self.script("stop", &[]);
     }
@@ -177,7 +173,7 @@ impl Broker {
         self.admin("POST", &format!("namespaces/{namespace}/retention"), forever);
     }
 
-    /// Creates `tenant/namespace/name` with so many partitions.
+    /// Creates the partitioned topic `tenant/namespace/name`.
     pub fn create_partitioned_topic(&self, topic: &str, partitions: u32) {
         self.admin("PUT", &format!("persistent/{topic}/partitions"), &partitions.to_string());
     }
@@ -187,12 +183,12 @@ impl Broker {
         self.admin("POST", &format!("namespaces/{namespace}/deduplication"), if on { "true" } else { "false" });
     }
 
-    /// Takes a topic off its broker; it is loaded again when someone comes.
+    /// Unloads a topic; the broker loads it again on the next access.
     pub fn unload(&self, topic: &str) {
         self.admin("PUT", &format!("persistent/{topic}/unload"), "");
     }
 
-    /// Deletes all messages of a topic, whatever is to be kept.
+    /// Deletes all messages of a topic, regardless of retention.
     pub fn truncate(&self, topic: &str) {
         let url = format!("{}/admin/v2/persistent/{topic}/truncate", self.admin_url());
         ureq::delete(&url).call().unwrap_or_else(|e| panic!("DELETE {url}: {e}"));
@@ -205,7 +201,7 @@ impl Broker {
         stats["subscriptions"][subscription]["msgBacklog"].as_u64().unwrap()
     }
 
-    /// A call of the admin REST interface below /admin/v2; 409 (it exists) is as good as success.
+    /// Calls the admin REST API below /admin/v2. Treats 409 (already exists) as success.
     pub fn admin(&self, method: &str, path: &str, body: &str) -> String {
         let url = format!("{}/admin/v2/{path}", self.admin_url());
         let mut request = match method {

@@ -1,5 +1,4 @@
-//! Central operations without the cloud mode: keys, signed inbox messages and commands straight into Pulsar, and what all
-//! gateways report.
+//! A fake cloud that signs inbox messages and commands, writes them directly to Pulsar, and collects gateway reports.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,23 +19,23 @@ use super::broker::Broker;
 use super::provision;
 use super::pulsar_client::{Client, client, send};
 
-/// Longer than anything takes on a machine that is busy.
+/// Timeout for any step, generous enough for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Who signs what.
+/// The signing key for each role.
 pub struct Keys {
     pub root: SecretKey,
     pub artefact: SecretKey,
     pub controller: SecretKey,
 }
 
-/// Key number `n`: the same in every test.
+/// Returns the deterministic test key with seed `n`.
 pub fn key(n: u8) -> SecretKey {
     SecretKey::from_seed(&[n; 32]).unwrap()
 }
 
 impl Keys {
-    /// Whom all gateways of the tests trust.
+    /// Returns the keys that all test gateways trust.
     pub fn usual() -> Self {
         Self { root: key(1), artefact: key(2), controller: key(3) }
     }
@@ -46,29 +45,29 @@ impl Keys {
         let [root, artefact, controller] =
             [&self.root, &self.artefact, &self.controller].map(|key| key.public().to_string());
         format!(
-            "[downlink]\nroots = [\"{root}\"]\nartefact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n\
-             confirm = \"{confirm}\"\n"
+            "[downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n\
+             trial_timeout = \"{confirm}\"\n"
         )
     }
 }
 
-/// Now, `seconds` later.
+/// Returns the time `seconds` from now.
 pub fn in_seconds(seconds: i64) -> Timestamp {
     Timestamp::from_unix_ms(Clock::system().unix_ms() + seconds * 1000)
 }
 
-/// A decision as it was reported.
+/// A gateway's reported outcome of an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decided {
     pub number: u64,
     pub outcome: Outcome,
     pub reason: String,
     pub detail: String,
-    /// What the gateway said that it runs.
+    /// Number of the assignment that the gateway reported as committed.
     pub committed: u64,
 }
 
-/// See the module. One per tenant.
+/// The fake cloud of one tenant.
 pub struct Central {
     client: Client,
     tenant: String,
@@ -79,12 +78,12 @@ pub struct Central {
 }
 
 impl Central {
-    /// Provisions `tenant` and listens to its gateways, which are called `nodes`.
+    /// Provisions `tenant` and starts collecting reports from `nodes`.
     pub async fn start(broker: &Broker, tenant: &str, nodes: &[&str]) -> Self {
         let mut config = provision::config_for(broker, tenant);
         config.lanes.push(tidegate_config::cloud::Lane { name: "alarms".into(), ..config.lanes[0].clone() });
         tokio::task::spawn_blocking(move || provision::provision(&config, false).unwrap()).await.unwrap();
-        // Whatever the namespace says about topics that are not there.
+        // Create the topics explicitly, independent of the namespace's auto-creation policy.
         let mine =
             nodes.iter().flat_map(|node| [names::inbox_topic(tenant, node), names::commands_topic(tenant, node)]);
         for topic in mine.chain([names::reports_topic(tenant)]) {
@@ -118,7 +117,7 @@ impl Central {
         Self { client, tenant, keys: Keys::usual(), numbers, heard, tasks }
     }
 
-    /// Assigns `document` (TOML without `[document]`) to `node`, everything as it should be. The assignment's number.
+    /// Assigns `document` (TOML without `[document]`) to `node` and returns the assignment number.
     pub async fn push(&mut self, node: &str, document: &str) -> u64 {
         let number = self.next(node);
         let message = self.message(node, number, Some(document));
@@ -126,7 +125,7 @@ impl Central {
         number
     }
 
-    /// Assigns the gateway's own file alone.
+    /// Assigns the local configuration without a document.
     pub async fn push_own_file(&mut self, node: &str) -> u64 {
         let number = self.next(node);
         let message = self.message(node, number, None);
@@ -134,21 +133,22 @@ impl Central {
         number
     }
 
-    /// Assigns models beside the gateway's own file. The assignment's number.
+    /// Assigns models with the local configuration and returns the assignment number.
     pub async fn push_models(&mut self, node: &str, models: Vec<ModelAssigned>) -> u64 {
         let number = self.next(node);
         self.send(node, self.models_message(node, number, models)).await;
         number
     }
 
-    /// The message that assigns models by this number.
+    /// Builds a message that assigns `models` under `number`.
     pub fn models_message(&self, node: &str, number: u64, models: Vec<ModelAssigned>) -> String {
         let assignment = Assignment { models, ..assignment(node, number, None) };
         let assignment = assignment.to_envelope().signed_by(&self.keys.controller);
         Message { keyring: None, assignment, document: None }.encode()
     }
 
-    /// What `node` has reported of version `version` by assignment `number`: outcome and reason, in order, each once.
+    /// Returns the outcomes and reasons that `node` reported for this assignment and version, in order and
+    /// deduplicated.
     pub fn model(&self, node: &str, number: u64, version: u64) -> Vec<(ModelOutcome, String)> {
         let mut told = BTreeMap::new();
         for report in self.reports(node) {
@@ -161,7 +161,7 @@ impl Central {
         told.into_values().collect()
     }
 
-    /// Waits for what becomes of it in the end.
+    /// Waits for the final outcome of a model version.
     pub async fn wait_model(
         &self,
         node: &str,
@@ -172,14 +172,14 @@ impl Central {
         self.wait(&format!("what becomes of version {version} by assignment {number}"), alive, last).await
     }
 
-    /// The next number for `node`; used up.
+    /// Allocates the next assignment number for `node`.
     pub fn next(&mut self, node: &str) -> u64 {
         let number = self.numbers.entry(node.to_owned()).or_default();
         *number += 1;
         *number
     }
 
-    /// A message that is in order, to be spoiled by a test.
+    /// Returns a valid message for a test to corrupt.
     pub fn message(&self, node: &str, number: u64, document: Option<&str>) -> Message {
         let text = document.map(|text| versioned(text, number));
         let assignment = assignment(node, number, text.as_deref());
@@ -190,12 +190,12 @@ impl Central {
         }
     }
 
-    /// Puts `message` into the inbox of `node`, whatever it is.
+    /// Writes `message` to the inbox of `node` without validating it.
     pub async fn send(&self, node: &str, message: String) {
         self.put(&names::inbox_topic(&self.tenant, node), node, message).await;
     }
 
-    /// A keyring that is in order.
+    /// Returns a valid keyring that revokes these keys.
     pub fn keyring(&self, version: u64, revoked: &[&SecretKey]) -> Envelope {
         let keyring = Keyring {
             version,
@@ -221,7 +221,7 @@ impl Central {
         send(&self.client, topic, &name, &[(key.to_owned(), message)]).await;
     }
 
-    /// The data of events of `lane`, from the first one on, until one has `wanted` in it.
+    /// Reads `lane` from the start and returns the first event data that contains `wanted`.
     pub async fn event(&self, lane: &str, wanted: &str) -> String {
         let options = pulsar::ConsumerOptions::default().with_initial_position(InitialPosition::Earliest);
         let mut events: pulsar::Consumer<Vec<u8>, _> = self
@@ -246,17 +246,16 @@ impl Central {
         tokio::time::timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("no event with {wanted}"))
     }
 
-    /// All that `node` has reported.
     pub fn reports(&self, node: &str) -> Vec<NodeReport> {
         self.heard.lock().unwrap().iter().filter(|report| report.node == node).cloned().collect()
     }
 
-    /// What `node` has reported of assignment `number`, repetitions left out.
+    /// Returns the first decision that `node` reported for assignment `number`.
     pub fn decided(&self, node: &str, number: u64) -> Option<Decided> {
         self.decisions(node, number).into_iter().next()
     }
 
-    /// All that was decided of it, as often as it was told.
+    /// Returns all reported decisions for assignment `number`, including repeats.
     pub fn decisions(&self, node: &str, number: u64) -> Vec<Decided> {
         let decided = self.reports(node).into_iter().filter_map(|report| match report.what {
             What::Decided { number: of, outcome, reason, detail, .. } if of == number => {
@@ -276,7 +275,7 @@ impl Central {
         refused.collect()
     }
 
-    /// Waits for what becomes of assignment `number`. `alive` is called now and then, and may fail the test.
+    /// Waits for the outcome of assignment `number`. Calls `alive` periodically, which may fail the test.
     pub async fn wait_report(&self, node: &str, number: u64, alive: impl FnMut() -> String) -> Decided {
         self.wait(&format!("the report of assignment {number}"), alive, || self.decided(node, number)).await
     }
@@ -306,7 +305,7 @@ impl Drop for Central {
     }
 }
 
-/// `document` with its version.
+/// Appends a `[document]` table with this version.
 pub fn versioned(document: &str, version: u64) -> String {
     format!("{document}\n[document]\nversion = {version}\n")
 }

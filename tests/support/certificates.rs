@@ -1,14 +1,14 @@
-//! Authorities of a test's own, and what they sign.
+//! Generates a CA and certificates for tests.
 
 use std::path::{Path, PathBuf};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-/// Writes an authority and a certificate of it for `names` to `dir`: the files of the certificate, of its key, of the
-/// authority, as a broker wants them. Beside them lie `gateway.pem` and `gateway.key`, which somebody of that name can show.
+/// Writes a CA and a server certificate for `names` to `dir`, and returns the paths of the certificate, key and CA.
+/// Also writes the client certificate `gateway.pem` with `gateway.key`.
 pub fn certificates(dir: &Path, names: &[&str]) -> [PathBuf; 3] {
     let mut authority = CertificateParams::new(Vec::new()).unwrap();
-    // OpenSSL takes a certificate for self-signed whose subject is its issuer's.
+    // OpenSSL treats a certificate as self-signed if its subject equals its issuer.
     authority.distinguished_name.push(DnType::CommonName, "test authority");
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();

@@ -1,5 +1,5 @@
-//! ClickHouse's own engine behind the part of its HTTP interface that a client needs (clickhouse.py), on a free port, with its files in a
-//! directory of its own; gone when dropped.
+//! Runs the ClickHouse engine behind a subset of its HTTP interface (clickhouse.py), with its own port and directory,
+//! until dropped.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -8,10 +8,10 @@ use super::ports::free_port;
 use super::process::output_file;
 use super::python::python;
 
-/// How long a start may take.
+/// Startup timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A server that can be killed and started again with what it kept.
+/// A server that keeps its data across kills and restarts.
 pub struct ClickHouse {
     dir: tempfile::TempDir,
     port: u16,
@@ -25,7 +25,7 @@ impl ClickHouse {
         this
     }
 
-    /// A `[[sink]]` for it, to which other keys can be added.
+    /// Returns a `[[sink]]` table for this server, to which keys can be appended.
     pub fn sink(&self) -> String {
         format!("\n[[sink]]\nkind = \"clickhouse\"\nurl = \"http://127.0.0.1:{}\"\n", self.port)
     }
@@ -46,7 +46,6 @@ impl ClickHouse {
         }
     }
 
-    /// kill -9.
     pub fn kill9(&mut self) {
         if let Some(mut server) = self.server.take() {
             let _ = server.kill();
@@ -54,7 +53,7 @@ impl ClickHouse {
         }
     }
 
-    /// What `query` gives, columns with tabs between them.
+    /// Runs `query` and returns its tab-separated result.
     pub fn sql(&self, query: &str) -> String {
         self.ask(query).unwrap_or_else(|e| panic!("{query}: {e}"))
     }

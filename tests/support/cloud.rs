@@ -1,4 +1,4 @@
-//! The built binary as a cloud that stores what it gets in small files, and what is asked of it.
+//! Runs the built binary as a cloud process, with helpers for its API and its stored files.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -11,16 +11,16 @@ use super::broker::Broker;
 use super::gateway::PARTITIONS;
 use super::process::Tidegate;
 
-/// More than it gives itself to end in order.
+/// Shutdown timeout, longer than the process's own.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
-/// A running cloud. Its configuration and its log are in the directory that it was given, what it stores in `events`.
+/// A running cloud process. Its configuration and log are in the given directory, its output in `events`.
 pub struct Cloud {
     process: Tidegate,
     pub events: PathBuf,
 }
 
-/// Small files and frequent commits: many of every kind of step to be killed at.
+/// Returns a file sink with small files and frequent commits, so that kills hit every kind of step.
 pub fn files_in(dir: &Path) -> String {
     format!("\n[[sink]]\nkind = \"files\"\ndir = {dir:?}\nrotate_bytes = \"64KiB\"\ncommit_after = \"50ms\"\n")
 }
@@ -30,25 +30,25 @@ impl Cloud {
         Self::start_with(broker, tenant, lanes, dir, "")
     }
 
-    /// With more sections of its configuration.
+    /// Starts a cloud with additional configuration sections.
     pub fn start_with(broker: &Broker, tenant: &str, lanes: &[&str], dir: &Path, more: &str) -> Self {
         let sections = files_in(&dir.join("events")) + more;
         Self::start_at(&format!("service = \"{}\"", broker.service_url()), tenant, lanes, dir, &sections)
     }
 
-    /// As a second one with a subscription of its own, that stores in nothing but `sink`.
+    /// Starts a cloud with its own subscription and `sink` as its only sink.
     pub fn start_second(broker: &Broker, tenant: &str, lanes: &[&str], dir: &Path, sink: &str) -> Self {
         let pulsar = format!("service = \"{}\"\nsubscription = \"second\"", broker.service_url());
         Self::start_at(&pulsar, tenant, lanes, dir, sink)
     }
 
-    /// Over TLS, trusting `ca`.
+    /// Starts a cloud that connects over TLS and trusts `ca`.
     pub fn start_with_ca(broker: &Broker, tenant: &str, lanes: &[&str], dir: &Path, ca: &Path) -> Self {
         let sink = files_in(&dir.join("events"));
         Self::start_at(&format!("service = \"{}\"\nca_file = {ca:?}", broker.tls_url()), tenant, lanes, dir, &sink)
     }
 
-    /// With these keys of `[pulsar]`, and these sections, sinks among them.
+    /// Starts a cloud with these `[pulsar]` keys and these sections, which include the sinks.
     pub fn start_at(pulsar: &str, tenant: &str, lanes: &[&str], dir: &Path, sections: &str) -> Self {
         let events = dir.join("events");
         let mut toml = format!("[pulsar]\n{pulsar}\ntenant = \"{tenant}\"\n");
@@ -65,40 +65,36 @@ impl Cloud {
         self.process.restart();
     }
 
-    /// kill -9.
     pub fn kill9(&mut self) {
         assert_eq!(self.process.exited(), None, "it ended by itself\n{}", self.process.log_tail());
         self.process.kill9();
     }
 
-    /// Sends it a signal by its name, such as STOP.
+    /// Sends a signal by name, such as STOP.
     pub fn signal(&self, name: &str) {
         self.process.signal(name);
     }
 
-    /// Asks it to end and waits until it has, in order and in time.
+    /// Stops the process and asserts a clean, timely shutdown.
     pub fn stop(&mut self) {
         assert_eq!(self.process.terminate(STOP_MAX), Some(0), "{}", self.process.log_tail());
-        // It exits with 0 even when parts of it did not end; then it says so (src/edge/app.rs).
-        assert!(!self.process.log().contains("not everything ended in time"), "{}", self.process.log_tail());
+        // The exit code is 0 even if some tasks did not stop; only the log shows it (src/edge/app.rs).
+        assert!(!self.process.log().contains("some tasks did not stop in time"), "{}", self.process.log_tail());
     }
 
-    /// Base URL of its HTTP interface.
     pub fn url(&self) -> String {
         self.process.url()
     }
 
-    /// What it has said.
     pub fn log(&self) -> String {
         self.process.log()
     }
 
-    /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.url().strip_prefix("http://").unwrap().parse().unwrap()
     }
 
-    /// Its configuration, for `--config` of commands.
+    /// Returns the configuration path, for `--config`.
     pub fn config(&self) -> &str {
         self.process.config()
     }
@@ -108,7 +104,6 @@ impl Cloud {
         self.process.bearer()
     }
 
-    /// What it holds of the machine's memory.
     pub fn resident_bytes(&self) -> u64 {
         self.process.resident_bytes()
     }
@@ -118,13 +113,13 @@ impl Cloud {
         self.process.own_bytes()
     }
 
-    /// The JSON at `path`, whatever the status; `None`: no answer.
+    /// Returns the JSON at `path` regardless of status, or `None` without a response.
     pub fn get(&self, path: &str) -> Option<Value> {
         let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
         agent.get(format!("{}{path}", self.url())).call().ok()?.body_mut().read_json().ok()
     }
 
-    /// Waits until what `path` answers is `wanted`.
+    /// Waits until the JSON at `path` satisfies `wanted`.
     pub fn wait_for(&mut self, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let end = Instant::now() + Duration::from_secs(90);
         loop {
@@ -139,12 +134,12 @@ impl Cloud {
         }
     }
 
-    /// Waits until the totals of the audit say that `delivered` events are stored.
+    /// Waits until the audit counts `delivered` stored events.
     pub fn wait_delivered(&mut self, delivered: usize) -> Value {
         self.wait_for("/v1/audit", |audit| audit["totals"]["delivered"] == delivered)
     }
 
-    /// The same of the sink of this name.
+    /// Waits until the audit of `sink` counts `delivered` stored events.
     pub fn wait_delivered_to(&mut self, sink: &str, delivered: usize) -> Value {
         let path = format!("/v1/audit?sink={sink}");
         self.wait_for(&path, |audit| audit["totals"]["delivered"] == delivered)

@@ -1,4 +1,4 @@
-//! A collector of spans that decodes them with OpenTelemetry's own messages, and none of our code.
+//! A span collector that decodes OTLP with OpenTelemetry's own types, independent of our code.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::ports::free_port;
 use super::python::python;
 
-/// A span as OpenTelemetry reads it; ids in hexadecimal.
+/// A span as decoded by OpenTelemetry, with IDs in hexadecimal.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Span {
     pub service: String,
@@ -34,7 +34,7 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// Starts one that writes into `dir`. Whoever sends before it listens sends again.
+    /// Starts a collector that writes to `dir`. Does not wait for it to listen, because exporters retry.
     pub fn start(dir: &Path) -> Self {
         let (port, output) = (free_port(), dir.join("spans.ndjson"));
         let child = Command::new(python())
@@ -47,12 +47,12 @@ impl Collector {
         Self { child, port, output }
     }
 
-    /// For `trace.otlp`.
+    /// Returns the URL for `trace.otlp`.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// What has come so far.
+    /// Returns the spans received so far.
     pub fn spans(&self) -> Vec<Span> {
         let text = std::fs::read_to_string(&self.output).unwrap_or_default();
         let complete = text.rfind('\n').map_or("", |end| &text[..end]);

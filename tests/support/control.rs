@@ -1,4 +1,4 @@
-//! One control link in this process, and what it hears.
+//! Runs a control link in-process and collects its events.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use tidegate_pulsar::wire::{Address, Connector};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Longer than anything takes on a machine that is busy.
+/// Timeout for any step, generous enough for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
 /// A link that stops when dropped.
@@ -24,7 +24,7 @@ pub struct Node {
     pub metrics: Metrics,
     pub tasks: Tasks,
     pub name: String,
-    /// Messages that came before the link said that it is connected.
+    /// Messages that arrived before the link reported its connection.
     early: VecDeque<Heard>,
 }
 
@@ -46,7 +46,7 @@ pub fn settings(url: &str, tenant: &str, node: &str) -> Settings {
     }
 }
 
-/// A report that can be told from others.
+/// Returns a report that is identified by `seq`.
 pub fn report(node: &str, seq: u64) -> NodeReport {
     NodeReport {
         node: node.to_owned(),
@@ -62,14 +62,14 @@ pub fn report(node: &str, seq: u64) -> NodeReport {
 }
 
 impl Node {
-    /// Not connected yet.
+    /// Starts a link without connecting it.
     pub fn start(name: &str) -> Self {
         let (metrics, tasks) = (Metrics::default(), Tasks::new());
         let (link, heard) = Link::start(&tasks, Clock::system(), Meters::new(&metrics));
         Self { link, heard, metrics, tasks, name: name.to_owned(), early: VecDeque::new() }
     }
 
-    /// Connected as `generation`.
+    /// Starts a link and waits until it is connected as `generation`.
     pub async fn connected(name: &str, url: &str, tenant: &str, generation: u64) -> Self {
         let mut node = Self::start(name);
         node.link.set(Some(settings(url, tenant, name)), generation);
@@ -77,7 +77,7 @@ impl Node {
         node
     }
 
-    /// The next thing heard, but that there is no message yet.
+    /// Returns the next event, skipping notices of an empty inbox.
     pub async fn next(&mut self) -> Heard {
         if let Some(early) = self.early.pop_front() {
             return early;
@@ -91,7 +91,7 @@ impl Node {
         }
     }
 
-    /// Passes over everything until it is connected as `generation`, but for that generation's messages.
+    /// Waits until the link is connected as `generation`, keeping only that generation's messages.
     pub async fn until_connected(&mut self, generation: u64) {
         let begun = Instant::now();
         let mut early = VecDeque::new();
@@ -111,7 +111,7 @@ impl Node {
         self.early = early;
     }
 
-    /// The next message of the inbox, whatever else comes before it.
+    /// Returns the next inbox message, skipping other events.
     pub async fn inbox(&mut self) -> String {
         loop {
             if let Heard::Inbox { bytes, .. } = self.next().await {
@@ -120,7 +120,7 @@ impl Node {
         }
     }
 
-    /// Inbox messages until `wanted` comes; those before it.
+    /// Reads inbox messages up to `wanted` and returns the earlier ones.
     pub async fn inbox_until(&mut self, wanted: &str) -> Vec<String> {
         let mut before = Vec::new();
         loop {
@@ -131,7 +131,7 @@ impl Node {
         }
     }
 
-    /// The next command, whatever else comes before it.
+    /// Returns the next command, skipping other events.
     pub async fn command(&mut self) -> (String, Taken) {
         loop {
             if let Heard::Command { bytes, taken } = self.next().await {
@@ -140,7 +140,7 @@ impl Node {
         }
     }
 
-    /// Nothing comes for a moment, but perhaps the word that the inbox is empty.
+    /// Asserts that nothing arrives for a moment, except a notice of an empty inbox.
     pub async fn quiet(&mut self) {
         assert!(self.early.is_empty(), "{:?}", self.early);
         let others = async {
@@ -155,7 +155,7 @@ impl Node {
         assert!(heard.is_err(), "{heard:?}");
     }
 
-    /// Sends a report, again and again until it is stored. How many attempts failed.
+    /// Retries a report until it is stored and returns the number of failed attempts.
     pub async fn report(&self, seq: u64) -> u32 {
         let report = report(&self.name, seq);
         let sent = async {

@@ -1,4 +1,4 @@
-//! What is really in a topic, counted by Pulsar's own Python client and none of our code.
+//! Counts a topic's messages with Pulsar's own Python client, independent of our code.
 
 use std::process::Command;
 
@@ -6,12 +6,11 @@ use serde::Deserialize;
 
 use super::python::python;
 
-/// What count.py found.
+/// Output of count.py.
 #[derive(Debug, Deserialize)]
 pub struct Counted {
-    /// Messages in the topic.
     pub messages: u64,
-    /// Different (stream, sequence) among them.
+    /// Number of distinct (stream, sequence number) pairs.
     pub distinct: u64,
     /// Sequences missing between 1 and the highest, over all streams.
     pub missing: u64,
@@ -19,11 +18,10 @@ pub struct Counted {
     pub out_of_order: u64,
     /// Messages whose payload is not what the sequence's event had (see count.py).
     pub altered: u64,
-    /// Highest sequence.
     pub highest: u64,
     /// Messages marked as late.
     pub late: u64,
-    /// Partitions in which messages were.
+    /// Number of partitions with messages.
     pub partitions: u64,
     /// Properties and key of the first message.
     pub first: serde_json::Value,

@@ -1,16 +1,15 @@
-//! An interface against its own description: schemathesis asks for everything that `/openapi.json` names, with values that fit and
-//! with others, and compares each answer.
+//! Checks an API against its `/openapi.json` with schemathesis, using valid and invalid requests.
 
 use std::process::Command;
 
 use super::python::python;
 use super::setting;
 
-/// No 5xx, and nothing that the description does not name: statuses, media types, fields, methods.
+/// Schemathesis checks: no 5xx, and no undocumented status, media type, field or method.
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,\
                       response_schema_conformance,unsupported_method,allow_header_conformance";
 
-/// NDJSON is sent as it is written.
+/// A schemathesis hook that sends NDJSON bodies unchanged.
 const HOOKS: &str = "import schemathesis
 
 @schemathesis.serializer(\"application/x-ndjson\")
@@ -18,8 +17,8 @@ def ndjson(context, value):
     return value.encode(errors=\"replace\") if isinstance(value, str) else repr(value).encode()
 ";
 
-/// Every answer of what is at `url`, such as `http://127.0.0.1:8800`, is one that its description names. `left_out`: options of
-/// schemathesis for what never ends.
+/// Asserts that every response from `url`, such as `http://127.0.0.1:8800`, matches the OpenAPI description. `left_out`
+/// holds schemathesis options that exclude endless streams.
 pub fn holds(url: &str, left_out: &[&str]) {
     let url = format!("{url}/openapi.json");
     let examples = setting("TIDEGATE_TEST_EXAMPLES", 5).to_string();

@@ -1,4 +1,4 @@
-//! An uplink with an outbox in this process, fed by the test.
+//! Runs an uplink and an outbox in-process, with events appended by the test.
 
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use tidegate_config::edge::EdgeConfig;
 use tidegate_edge::uplink::{Allowed, Uplink};
 use tidegate_storage::outbox::Outbox;
 
-/// A running uplink.
 pub struct Edge {
     pub tasks: Tasks,
     pub outbox: Outbox,
@@ -39,13 +38,13 @@ impl Edge {
     /// Starts the uplink on the same outbox (again, after [`Edge::disconnect`]).
     pub fn connect(&mut self, config: &EdgeConfig) {
         self.tasks = Tasks::new();
-        // A registry takes a name once.
+        // A metric name can be registered only once per registry.
         self.metrics = Metrics::default();
         self.uplink = Uplink::new(self.links.clone(), Clock::system(), &self.metrics);
         self.change(config);
     }
 
-    /// Another configuration takes effect, which needs no other connections.
+    /// Applies a configuration change that needs no new connections.
     pub fn change(&mut self, config: &EdgeConfig) {
         let mut config = config.clone();
         config.node.data_dir = self.dir.path().to_owned();
@@ -53,7 +52,7 @@ impl Edge {
         set.now_or_never().expect("there is nothing to wait for").unwrap();
     }
 
-    /// Stops the uplink in order.
+    /// Stops the uplink gracefully.
     pub async fn disconnect(&self) {
         assert!(self.tasks.stop(Duration::from_secs(5)).await, "the uplink did not end in time");
         assert!(self.tasks.failure().is_none());

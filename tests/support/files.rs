@@ -1,4 +1,4 @@
-//! Reads back what the cloud mode's `files` sink stored, as any user would: zstd, one JSON object a line.
+//! Reads the output of the cloud's `files` sink as a user would: zstd-compressed NDJSON.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};

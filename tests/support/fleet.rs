@@ -1,5 +1,5 @@
-//! Devices that post events and believe the answer: each sends its events in order, repeats one with
-//! the same id until it is acknowledged, and remembers what was.
+//! Simulated HTTP devices. Each sends its events in order, retries with the same ID until acknowledged, and records the
+//! acknowledgments.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// What the devices send.
+/// Load parameters of the simulated devices.
 #[derive(Clone)]
 pub struct Plan {
     /// Base URL of the edge.
@@ -37,7 +37,7 @@ pub fn simulated(device: usize, n: u64) -> Vec<u8> {
     .into_bytes()
 }
 
-/// What one device knows.
+/// One device's record of sent events.
 #[derive(Clone, Debug, Default)]
 pub struct DeviceLedger {
     /// CRC32 of the data of events 1, 2, 3 …, all acknowledged.
@@ -46,10 +46,9 @@ pub struct DeviceLedger {
     pub uncertain: Option<u32>,
 }
 
-/// What the devices know, by device name.
+/// Records of all devices, by name.
 pub type Ledger = BTreeMap<String, DeviceLedger>;
 
-/// Running devices.
 pub struct Fleet {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -65,7 +64,6 @@ struct Shared {
 }
 
 impl Fleet {
-    /// Starts all devices.
     pub fn start(plan: Plan) -> Self {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
@@ -87,7 +85,6 @@ impl Fleet {
         Self { shared, threads }
     }
 
-    /// Events acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
@@ -107,7 +104,7 @@ impl Fleet {
         self.threads.iter().all(JoinHandle::is_finished)
     }
 
-    /// Asks the devices to stop after the event at hand, waits for them and returns what they know.
+    /// Stops the devices after their current event and returns their records.
     pub fn stop(self) -> Ledger {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
@@ -117,7 +114,6 @@ impl Fleet {
     }
 }
 
-/// Name of device `d`.
 pub fn device_name(prefix: &str, d: usize) -> String {
     format!("{prefix}{d:03}")
 }

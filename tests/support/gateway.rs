@@ -1,4 +1,4 @@
-//! A producer that plays gateway: sequences as the test wants them, doubled ones too, through the client of the crate.
+//! A fake gateway built on the `pulsar` crate's client. The test chooses the sequence numbers, including duplicates.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use pulsar::{Producer, ProducerOptions, Pulsar, TokioExecutor};
 
 use super::broker::Broker;
 
-/// Partitions of every topic it sends to.
+/// Partition count of every test topic.
 pub const PARTITIONS: u32 = 4;
 
-/// Most messages in a batch, and so in an entry.
+/// Maximum number of messages per batch, and thus per entry.
 pub const BATCH: u64 = 37;
 
-/// Producers of a lane's partitions, with batches, that set the properties a gateway would set.
+/// Batching producers for a lane's partitions, which set the same properties as a gateway.
 pub struct Gateway {
     producers: BTreeMap<u32, Producer<TokioExecutor>>,
     client: Pulsar<TokioExecutor>,
@@ -33,7 +33,7 @@ impl Gateway {
         self.send_data(stream, seq, &format!("{{\n \"n\": {seq}.0,\n \"text\": \"{text}\"\n}}")).await;
     }
 
-    /// The same with data of the test's own, which is JSON.
+    /// Sends an event with the given JSON data.
     pub async fn send_data(&mut self, stream: &str, seq: u64, data: &str) {
         let properties = [
             ("tg_stream", stream),
@@ -62,7 +62,7 @@ impl Gateway {
             self.producers.insert(partition, producer);
         }
         let producer = self.producers.get_mut(&partition).unwrap();
-        // The receipt is not awaited one by one; flush() sees to it that all are sent.
+        // Receipts are not awaited individually; flush() sends what remains.
         drop(producer.send_non_blocking(message).await.unwrap());
     }
 

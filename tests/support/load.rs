@@ -1,24 +1,24 @@
-//! What processes use, from /proc, and how busy the machine is.
+//! Reads process resource usage and system load from /proc.
 
 use std::collections::HashSet;
 use std::fs;
 
-/// Clock ticks of /proc/<pid>/stat per second; Linux has told programs 100 on every platform for decades.
+/// Clock ticks per second in /proc/<pid>/stat. Linux has reported 100 to user space on every platform for decades.
 const TICKS: f64 = 100.0;
 
-/// What a process has used up to now.
+/// Resource usage of a process so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     /// Processor time of all its threads, in seconds.
     pub cpu_s: f64,
     /// Resident memory, in MB.
     pub rss_mb: u64,
-    /// Established TCP connections of its own.
+    /// Number of established TCP connections.
     pub connections: usize,
 }
 
 impl Usage {
-    /// Of process `pid`; zeroes when it is gone.
+    /// Returns the usage of process `pid`, or zeros if it has exited.
     pub fn of(pid: u32) -> Self {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         // The name in parentheses may hold blanks.
@@ -48,7 +48,7 @@ fn connections(pid: u32) -> usize {
     established.count()
 }
 
-/// Processes that wanted to run, on average over the last minute.
+/// Returns the one-minute load average.
 pub fn average() -> f64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace().next().and_then(|n| n.parse().ok()).unwrap_or(0.0)

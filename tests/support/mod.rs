@@ -1,5 +1,7 @@
-//! Helpers of the end-to-end tests and benches: real brokers and the built binary, each on free ports in directories of its
-//! own and gone when dropped; devices, an oracle, an independent witness; a proxy that cuts; repeatable randomness.
+//! Helpers for end-to-end tests and benchmarks: real servers, simulated devices, delivery checks, a fault-injecting
+//! proxy and seeded randomness.
+//!
+//! Each server uses free ports and its own directory, and stops when dropped.
 #![allow(dead_code, clippy::unwrap_used)] // a bench uses only a part
 
 pub mod broker;
@@ -44,7 +46,7 @@ pub mod witness;
 
 use std::time::{Duration, Instant};
 
-/// Waits until `done`, or fails saying what was waited for and what `state` was last.
+/// Polls `state` until it satisfies `done`. On timeout, panics with `what` and the last state.
 pub async fn eventually<S: std::fmt::Debug>(
     what: &str,
     within: Duration,
@@ -71,7 +73,7 @@ pub fn wait_for_count(what: &str, enough: u64, count: impl Fn() -> u64) {
     }
 }
 
-/// A number from the environment, for the long versions of tests.
+/// Reads a number from the environment, for the long versions of tests.
 pub fn setting(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is not a number")),

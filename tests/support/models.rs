@@ -1,4 +1,4 @@
-//! Models as the cloud publishes them: signed, cut, packed, and sent to the topic of their pack.
+//! Signs, chunks, packs and publishes models the way the cloud does.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use tidegate_pulsar::names;
 use super::broker::Broker;
 use super::pulsar_client::Client;
 
-/// A version as it was published.
+/// A model version with its signed pack.
 #[derive(Clone)]
 pub struct Version {
     pub name: Name,
@@ -22,11 +22,11 @@ pub struct Version {
     pub file: Vec<u8>,
     pub digest: Digest,
     pub index: Index,
-    /// Of its pack.
+    /// The messages of the version's pack.
     pub messages: Vec<Vec<u8>>,
 }
 
-/// Bytes that do not compress, always the same for a seed.
+/// Returns incompressible bytes that are deterministic for a seed.
 pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     let mut word = || {
@@ -44,7 +44,7 @@ pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
 }
 
 impl Version {
-    /// `file`, signed by `key`; what the `kept` versions have is not in its pack.
+    /// Signs `file` with `key`. The pack omits chunks that the `kept` versions contain.
     pub fn new(key: &SecretKey, name: &str, version: u64, file: Vec<u8>, kept: &[&Self]) -> Self {
         let name = Name::parse(name).unwrap();
         let manifest = Manifest {
@@ -58,7 +58,7 @@ impl Version {
         };
         let envelope = manifest.sign(key).unwrap();
         let trusting = tidegate_config::edge::Downlink {
-            artefact_keys: vec![key.public().to_string()],
+            artifact_keys: vec![key.public().to_string()],
             ..tidegate_config::edge::Downlink::default()
         };
         let trust = tidegate_fleet::artefact::Trust::new(&trusting).unwrap();
@@ -74,12 +74,10 @@ impl Version {
         Self { name, version, file, digest: signed.digest(), index: layout.index, messages }
     }
 
-    /// Its topic.
     pub fn topic(&self, tenant: &str) -> String {
         names::pack_topic(tenant, self.name.as_str(), self.version)
     }
 
-    /// Sends its pack.
     pub async fn publish(&self, broker: &Broker, client: &Client, tenant: &str) {
         let topic = self.topic(tenant);
         broker.admin("PUT", &topic.replace("persistent://", "persistent/"), "");
@@ -92,7 +90,7 @@ impl Version {
         producer.close().await.unwrap();
     }
 
-    /// As it is assigned.
+    /// Returns an assignment of this version in `mode`.
     pub fn assigned(&self, mode: Mode) -> ModelAssigned {
         ModelAssigned { name: self.name.clone(), version: self.version, digest: self.digest, mode }
     }
@@ -103,13 +101,15 @@ fn stats(broker: &Broker, topic: &str) -> serde_json::Value {
     serde_json::from_str(&broker.admin("GET", &path, "")).unwrap()
 }
 
-/// How many read a topic now.
+/// Returns the number of a topic's current subscriptions.
 pub fn readers(broker: &Broker, topic: &str) -> usize {
     stats(broker, topic)["subscriptions"].as_object().map_or(0, serde_json::Map::len)
 }
 
-/// Messages that the broker says it has sent of a topic, to whomever. Pulsar 4.0.7 leaves some out now and then: 15 of 16
-/// that a model was proven from, and it stayed 15. So it can show what came twice, not what did not come.
+/// Returns the broker's count of messages delivered from a topic.
+///
+/// Pulsar 4.0.7 sometimes undercounts: it stayed at 15 after a model was verified from 16 messages. The count can
+/// therefore prove duplicates, but not missing messages.
 pub fn messages_out(broker: &Broker, topic: &str) -> u64 {
     stats(broker, topic)["msgOutCounter"].as_u64().unwrap()
 }

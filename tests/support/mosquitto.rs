@@ -1,7 +1,7 @@
-//! A real mosquitto on a free port, with its files in a directory of its own; gone when dropped.
+//! Runs a real mosquitto with its own port and directory until dropped.
 //!
-//! It writes its persistence only now and then and never syncs it: what a kill -9 leaves is some older state. So tests
-//! stop it in order (SIGTERM writes everything) and kill -9 only Tidegate.
+//! mosquitto persists only periodically and never syncs, so kill -9 leaves stale state. Tests therefore stop it with
+//! SIGTERM, which saves everything, and only kill Tidegate.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -12,34 +12,34 @@ use std::time::{Duration, Instant};
 use super::ports::free_port;
 use super::process::output_file;
 
-/// How long a start, a stop or a publisher may take.
+/// Timeout for a start, a stop or a publisher.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A broker that can be stopped and started again with what it kept.
+/// A mosquitto broker that keeps its data across restarts.
 pub struct Mosquitto {
     dir: tempfile::TempDir,
     port: u16,
     child: Option<Child>,
 }
 
-/// Debian keeps it where only root looks.
+/// Debian installs mosquitto in /usr/sbin, which is only on root's PATH.
 fn program() -> PathBuf {
     let known = Path::new("/usr/sbin/mosquitto");
     if known.exists() { known.to_owned() } else { "mosquitto".into() }
 }
 
 impl Mosquitto {
-    /// With persistence, no limit on what it queues for absent clients, and everybody let in.
+    /// Starts a broker with persistence, unlimited offline queues and anonymous access.
     pub fn start() -> Self {
         Self::with("persistence true\nallow_anonymous true\n")
     }
 
-    /// With these lines in its configuration, below the listener's. `{dir}` is the directory of its files.
+    /// Starts a broker with `lines` after the listener in its configuration. `{dir}` expands to its directory.
     pub fn with(lines: &str) -> Self {
         Self::prepared(|_| lines.to_owned())
     }
 
-    /// The same; `prepare` gets the directory, puts files there, and gives the lines.
+    /// Starts a broker after `prepare` has written files to its directory and returned the configuration lines.
     pub fn prepared(prepare: impl FnOnce(&Path) -> String) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let port = free_port();
@@ -91,7 +91,7 @@ impl Mosquitto {
         }
     }
 
-    /// SIGTERM: it writes what it keeps, then ends.
+    /// Sends SIGTERM, which makes mosquitto save its state and exit.
     pub fn stop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         let _ = Command::new("kill").args(["-TERM", &child.id().to_string()]).status();
@@ -102,26 +102,26 @@ impl Mosquitto {
         }
     }
 
-    /// Stops its process as a debugger would (SIGSTOP), or lets it go on: its connections stay, and it says nothing.
+    /// Pauses (SIGSTOP) or resumes the process. Its connections stay open but silent.
     pub fn freeze(&self, frozen: bool) {
         let Some(child) = &self.child else { return };
         let signal = if frozen { "-STOP" } else { "-CONT" };
         let _ = Command::new("kill").args([signal, &child.id().to_string()]).status();
     }
 
-    /// What it has logged, of all its lives.
+    /// Returns the logs of all runs.
     pub fn log(&self) -> String {
         let files = std::fs::read_dir(self.dir.path()).unwrap().flatten();
         let logs = files.filter(|f| f.path().extension().is_some_and(|e| e == "log"));
         logs.map(|f| std::fs::read_to_string(f.path()).unwrap_or_default()).collect()
     }
 
-    /// `mosquitto_pub` with these arguments besides the address. It must succeed: what it sent with QoS 1 and 2 is taken.
+    /// Runs `mosquitto_pub` against this broker and asserts success, so QoS 1 and 2 messages have been accepted.
     pub fn publish(&self, arguments: &[&str]) {
         self.publish_lines(arguments, "");
     }
 
-    /// The same, with one message for each of `lines` if `arguments` has `-l`.
+    /// Runs `mosquitto_pub` with `lines` as input; with `-l`, each line is one message.
     pub fn publish_lines(&self, arguments: &[&str], lines: &str) {
         publish(self.port, arguments, lines);
     }

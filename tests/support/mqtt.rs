@@ -1,5 +1,4 @@
-//! An MQTT client that does what it is told, also what it must not: bytes by hand, so that it shares nothing with what
-//! it tests.
+//! An MQTT test client that can also violate the protocol. It encodes packets by hand to share no code with the server.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,34 +7,33 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Nothing on 127.0.0.1 takes this long, unless it never ends.
+/// Timeout that only a hang exceeds on loopback.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A byte stream.
 pub trait Bytes: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Bytes for T {}
 
-/// CONNECT.
+/// Fields of a CONNECT packet.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub client: String,
     pub v5: bool,
     pub clean: bool,
     pub keep_alive: u16,
-    /// 5.0.
+    /// Session expiry in seconds (MQTT 5.0 only).
     pub expiry: Option<u32>,
-    /// 5.0.
+    /// MQTT 5.0 only.
     pub receive_max: Option<u16>,
     /// Topic, payload, quality of service, retain.
     pub will: Option<(String, Vec<u8>, u8, bool)>,
-    /// Seconds; 5.0.
+    /// Will delay in seconds (MQTT 5.0 only).
     pub will_delay: Option<u32>,
     pub user: Option<String>,
     pub password: Option<Vec<u8>>,
 }
 
 impl Options {
-    /// 5.0 with a new session that ends with the connection.
+    /// Returns options for MQTT 5.0 with a clean session that ends with the connection.
     pub fn new(client: &str) -> Self {
         Self {
             client: client.to_owned(),
@@ -51,12 +49,12 @@ impl Options {
         }
     }
 
-    /// 3.1.1.
+    /// Returns options for MQTT 3.1.1.
     pub fn v311(client: &str) -> Self {
         Self { v5: false, ..Self::new(client) }
     }
 
-    /// A session that stays.
+    /// Makes the session persistent.
     pub fn stays(self) -> Self {
         Self { clean: false, expiry: Some(3600), ..self }
     }
@@ -106,7 +104,7 @@ impl Options {
     }
 }
 
-/// What the server sends.
+/// A packet from the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Connack { present: bool, reason: u8 },
@@ -137,17 +135,17 @@ pub struct Client {
     read: Vec<u8>,
     v5: bool,
     next_id: u16,
-    /// What CONNACK said.
+    /// The session present flag of CONNACK.
     pub present: bool,
 }
 
 impl Client {
-    /// Connects by TCP and gets in.
+    /// Connects over TCP and expects a successful CONNACK.
     pub async fn connect(address: SocketAddr, options: Options) -> Self {
         Self::over(TcpStream::connect(address).await.unwrap(), options).await
     }
 
-    /// Gets in over any stream.
+    /// Sends CONNECT over `stream` and expects a successful CONNACK.
     pub async fn over(stream: impl Bytes + 'static, options: Options) -> Self {
         let mut client = Self::raw(stream, options.v5);
         client.write(&options.bytes()).await;
@@ -158,7 +156,7 @@ impl Client {
         client
     }
 
-    /// Says nothing by itself.
+    /// Wraps `stream` without sending CONNECT.
     pub fn raw(stream: impl Bytes + 'static, v5: bool) -> Self {
         Self { stream: Box::new(stream), read: Vec::new(), v5, next_id: 1, present: false }
     }
@@ -188,7 +186,6 @@ impl Client {
         id
     }
 
-    /// The bytes of a PUBLISH.
     pub fn publish_bytes(&self, topic: &str, payload: &[u8], qos: u8, retain: bool, dup: bool, id: u16) -> Vec<u8> {
         publish_bytes(self.v5, topic, payload, qos, retain, dup, id)
     }
@@ -237,7 +234,6 @@ impl Client {
         assert!(self.ends().await);
     }
 
-    /// The next packet.
     pub async fn next(&mut self) -> Reply {
         timeout(PATIENCE, self.read_packet()).await.expect("a packet in time").expect("a packet before the end")
     }
@@ -321,7 +317,7 @@ fn variable(mut n: usize) -> Vec<u8> {
     }
 }
 
-/// The first whole packet: first byte, body, bytes taken.
+/// Returns the first byte, body and total length of the first complete packet.
 pub fn split(bytes: &[u8]) -> Option<(u8, Vec<u8>, usize)> {
     let (length, used) = read_variable(bytes.get(1..)?)?;
     let body = bytes.get(1 + used..1 + used + length)?;
@@ -339,7 +335,7 @@ fn read_variable(bytes: &[u8]) -> Option<(usize, usize)> {
     None
 }
 
-/// What a server's packet says.
+/// Parses a packet from the server.
 pub fn parse(first: u8, body: &[u8], v5: bool) -> Reply {
     let number = |at: usize| u16::from_be_bytes([body[at], body[at + 1]]);
     let (reason, text) = (body.get(2).copied().unwrap_or(0), reason_string(body.get(3..).unwrap_or_default()));

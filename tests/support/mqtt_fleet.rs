@@ -1,5 +1,5 @@
-//! Devices that publish with QoS 1 and 2, several messages under way at once, and believe the answers: after each lost
-//! connection they come back to their session and send again what is unanswered, as [MQTT-4.4.0-1] demands. Bytes by hand.
+//! Simulated MQTT devices that publish with QoS 1 and 2, several messages in flight. After a lost connection they
+//! resume their session and resend unacknowledged messages [MQTT-4.4.0-1]. Packets are encoded by hand.
 
 #![allow(clippy::disallowed_methods)] // these tasks are joined here
 
@@ -17,44 +17,43 @@ use tokio::time::timeout;
 use super::mqtt::{Options, Reply, packet, parse, publish_bytes, split};
 use super::random::Random;
 
-/// What the devices send.
+/// Load parameters of the simulated devices.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     pub address: SocketAddr,
     pub devices: usize,
-    /// Messages of one device that are not over.
+    /// Maximum number of messages in flight per device.
     pub window: usize,
-    /// Every so-manieth device sometimes begins a new session and forgets what was under way.
+    /// Every nth device sometimes starts a new session and forgets its messages in flight.
     pub forgetful: usize,
     /// Messages per second of all devices together.
     pub rate: u64,
     pub seed: u64,
-    /// The gateway may refuse messages: these are over, and not acknowledged.
+    /// Whether the gateway may reject messages, which then count as finished but unacknowledged.
     pub refusable: bool,
 }
 
-/// What one device knows.
+/// One device's record of sent messages.
 #[derive(Clone, Debug, Default)]
 pub struct DeviceLedger {
     /// Messages 1 to `offered` were sent at least once.
     pub offered: u32,
-    /// Message `n` was answered with PUBACK or PUBREC: at `n - 1`.
+    /// Whether message `n` got a PUBACK or PUBREC, at index `n - 1`.
     pub acknowledged: Vec<bool>,
-    /// CONNACK said that there is no session, and there was one.
+    /// How often CONNACK reported no session although one existed.
     pub sessions_lost: u64,
-    /// Answers to a message before those to an earlier one of the same QoS [MQTT-4.6.0-2], [MQTT-4.6.0-3].
+    /// Acknowledgments that overtook an earlier one of the same QoS [MQTT-4.6.0-2], [MQTT-4.6.0-3].
     pub answers_out_of_order: u64,
     pub connections: u64,
-    /// It asked for a new session and had to ask again.
+    /// How often a clean start had to be requested again.
     pub renewals_unheard: u64,
     /// Messages sent again.
     pub repeated: u64,
 }
 
-/// What the devices know, by number.
+/// Records of all devices, by number.
 pub type Ledger = BTreeMap<usize, DeviceLedger>;
 
-/// Running devices.
 pub struct Fleet {
     shared: Arc<Shared>,
     guard: JoinHandle<()>,
@@ -68,12 +67,13 @@ struct Shared {
     acknowledged: AtomicU64,
 }
 
-/// QoS of message `n`: 1 and 2 in turn, never the other way round at a device's reconnection.
+/// Returns the QoS of message `n`, which alternates between 1 and 2 and stays the same on a resend.
 pub fn qos(device: usize, n: u32) -> u8 {
     if (n as usize / 3 + device).is_multiple_of(2) { 2 } else { 1 }
 }
 
-/// Payload of message `n`. Those of one device have the same length and differ in four bytes in one place: so their CRC32 differ.
+/// Returns the payload of message `n`. A device's payloads differ only in four adjacent bytes, so their CRC32 values
+/// always differ.
 pub fn payload(device: usize, n: u32) -> Vec<u8> {
     let mut bytes = n.to_be_bytes().to_vec();
     bytes.resize(8 + device * 37 % 300, device as u8);
@@ -85,7 +85,7 @@ pub fn name(device: usize) -> String {
 }
 
 impl Fleet {
-    /// Starts all devices. While `must_wait` says so of the number of messages answered so far, nothing new is sent.
+    /// Starts all devices. They pause while `must_wait` returns true for the number of acknowledged messages.
     pub fn start(plan: Plan, must_wait: impl Fn(u64) -> bool + Send + 'static) -> Self {
         let shared = Arc::new(Shared::default());
         let device = |d| tokio::spawn(Device::new(plan, d).run(shared.clone()));
@@ -105,7 +105,7 @@ impl Fleet {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Nothing new is sent from now on; returns when everything under way is answered.
+    /// Stops sending and returns once all messages in flight are acknowledged.
     pub async fn stop(self) -> Ledger {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.guard.abort();
@@ -130,7 +130,7 @@ struct Device {
     released: VecDeque<u16>,
     last_id: u16,
     has_session: bool,
-    /// It asked for a new session and has not heard that there is one.
+    /// Whether a clean start was requested but not yet confirmed.
     renews: bool,
     /// When the next message is due.
     next: Instant,
@@ -158,7 +158,7 @@ impl Device {
             if self.is_done(&shared) {
                 return self.known;
             }
-            // Lost again, or not there yet.
+            // The connection was lost, or the gateway is not up yet.
             let _ = self.connection(&shared).await;
             tokio::time::sleep(Duration::from_millis(5 + self.random.below(40))).await;
         }
@@ -174,8 +174,8 @@ impl Device {
         self.renews |= self.number.is_multiple_of(self.plan.forgetful) && self.random.below(4) == 0;
         let clean = self.renews;
         if clean {
-            // Now, not with CONNACK: the server may have done so although its answer is lost, and what it had of the old
-            // session it would then take for new [MQTT-3.1.2-4].
+            // Clear now rather than on CONNACK: the server may start a new session even if its CONNACK is lost, and
+            // would then treat resent messages as new [MQTT-3.1.2-4].
             self.published.clear();
             self.released.clear();
         }
@@ -187,7 +187,7 @@ impl Device {
                 assert!(!(clean && present), "a session although a new one was asked for [MQTT-3.1.2-4]");
                 self.known.sessions_lost += u64::from(self.has_session && !clean && !present);
             }
-            // It goes down.
+            // The gateway is shutting down.
             Reply::Connack { reason, .. } => return Err(std::io::Error::other(format!("refused: {reason:#x}"))),
             other => panic!("not a CONNACK: {other:?}"),
         }
@@ -210,7 +210,7 @@ impl Device {
         stream.write_all(&[0xE0, 0]).await
     }
 
-    /// What the last connection left unanswered.
+    /// Returns the packets to resend after a reconnect.
     fn again(&mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for &id in &self.released {
@@ -229,7 +229,7 @@ impl Device {
             return bytes;
         }
         let now = Instant::now();
-        // What a pause held up is made up for, up to a second of it.
+        // Catch up after a pause, by at most one second's worth.
         self.next = self.next.max(now - Duration::from_secs(1));
         while self.published.len() + self.released.len() < self.plan.window && self.next <= now {
             self.next += Duration::from_secs(self.plan.devices as u64) / self.plan.rate as u32;
@@ -257,12 +257,12 @@ impl Device {
         }
     }
 
-    /// What is to be sent for it.
+    /// Handles a packet from the server and returns the bytes to send in reply.
     fn hear(&mut self, reply: Reply, shared: &Shared) -> Vec<u8> {
         match reply {
             Reply::Puback { id, reason: 0 | 0x10, .. } => self.answered(id, 1, shared),
             Reply::Pubrec { id, reason: 0 | 0x10, .. } => {
-                // One that is already known is only told again.
+                // A repeated PUBREC only needs another PUBREL.
                 if !self.released.contains(&id) {
                     self.answered(id, 2, shared);
                     self.released.push_back(id);
@@ -273,7 +273,7 @@ impl Device {
                 self.published.retain(|p| p.1 != id);
             }
             Reply::Pubcomp { id, .. } => self.released.retain(|r| *r != id),
-            // It goes down; the connection ends next.
+            // The gateway is shutting down and closes the connection next.
             Reply::Disconnect { .. } => {}
             other => panic!("{}: {other:?}", name(self.number)),
         }

@@ -1,21 +1,20 @@
-//! Bytes that an MQTT client might send by mistake or on purpose: valid packets of both versions, damaged in ways that reach deep.
+//! Generates fuzzing input by mutating valid MQTT 3.1.1 and 5.0 packets.
 //!
-//! Blind damage mostly ends at the fixed header. So after most changes the remaining length is put right again, what is inserted
-//! is often a word of the protocol (a property, a length at its limit, a forbidden string), and pieces of other packets are
-//! spliced in. Case `n` of a seed is the same bytes every time, whatever came before it.
+//! Blind mutations rarely get past the fixed header. The mutator therefore usually repairs the remaining length,
+//! inserts protocol tokens (properties, boundary lengths, forbidden strings) and splices in parts of other packets.
+//! Each case depends only on its seed and number.
 
 use super::random::Random;
 
-/// What one client sends, from its first byte on.
+/// The complete input of one client.
 pub struct Case {
-    /// 3.1.1 or 5.0, as its CONNECT says (or said before it was damaged).
+    /// Whether the CONNECT was MQTT 5.0 before mutation.
     pub v5: bool,
     /// Sent in this order; each was one packet before it was damaged.
     pub packets: Vec<Vec<u8>>,
 }
 
 impl Case {
-    /// As one stream.
     pub fn bytes(&self) -> Vec<u8> {
         self.packets.concat()
     }
@@ -34,7 +33,7 @@ pub fn packet(first: u8, body: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// Valid CONNECT packets: small; with everything.
+/// Returns valid CONNECT packets, both minimal and with all fields.
 pub fn connects(v5: bool) -> Vec<Vec<u8>> {
     if !v5 {
         return vec![
@@ -59,7 +58,7 @@ pub fn connects(v5: bool) -> Vec<Vec<u8>> {
     ]
 }
 
-/// Valid packets that may come after CONNECT: every type, short and with everything.
+/// Returns valid packets of every type that may follow CONNECT, both minimal and with all fields.
 pub fn packets(v5: bool) -> Vec<Vec<u8>> {
     let mut long = b"\0\x10devices/7/events\0\x07".to_vec();
     if v5 {
@@ -101,7 +100,7 @@ pub fn packets(v5: bool) -> Vec<Vec<u8>> {
     packets
 }
 
-/// What is inserted and written over: lengths at their limits, properties, strings that are forbidden somewhere.
+/// Mutation dictionary: boundary lengths, properties and forbidden strings.
 const WORDS: &[&[u8]] = &[
     b"\0",
     b"\x01",
@@ -179,10 +178,9 @@ const WORDS: &[&[u8]] = &[
     b"\x16\x03\x01\x02\0",
 ];
 
-/// Packets of one client are at most this many.
+/// Maximum number of packets per client.
 const PACKETS_MAX: u64 = 4;
 
-/// Case `number` of `seed`.
 pub fn case(seed: u64, number: u64) -> Case {
     let mut random = Random::seeded(seed.wrapping_add(number.wrapping_mul(0x9E37_79B9_7F4A_7C15)));
     let random = &mut random;
@@ -193,7 +191,7 @@ pub fn case(seed: u64, number: u64) -> Case {
         sent.push(pick(random, &pool).clone());
     }
     let foreign = if random.below(8) == 0 { packets(!v5) } else { pool };
-    // One in 32 is left as it is: what is valid must go through.
+    // One case in 32 stays valid, to check that valid input is accepted.
     if random.below(32) > 0 {
         let at = random.below(sent.len() as u64) as usize;
         damage(random, &mut sent[at], &foreign);
@@ -228,7 +226,7 @@ fn damage(random: &mut Random, packet: &mut Vec<u8>, others: &[Vec<u8>]) {
     }
 }
 
-/// One change. May leave nothing.
+/// Applies one mutation, which may leave the packet empty.
 fn change(random: &mut Random, packet: &mut Vec<u8>, others: &[Vec<u8>]) {
     let length = packet.len() as u64;
     let at = random.below(length + 1) as usize;
@@ -266,8 +264,8 @@ fn change(random: &mut Random, packet: &mut Vec<u8>, others: &[Vec<u8>]) {
     }
 }
 
-/// A property where 5.0's properties begin, with their length put right: whole and in its place, it is only the wrong one, or there
-/// twice, or has a forbidden value.
+/// Inserts a well-formed MQTT 5.0 property and repairs the property length. The property may be disallowed, duplicated
+/// or have a forbidden value.
 fn add_property(random: &mut Random, packet: &mut Vec<u8>) {
     let body = body_at(packet);
     let Some(&first) = packet.first() else { return };
@@ -304,7 +302,7 @@ fn right_length(damaged: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Another remaining length than there are bytes, or the right one in too many bytes.
+/// Writes a wrong remaining length, or the right one in too many bytes.
 fn lie(random: &mut Random, packet: &mut Vec<u8>) {
     let end = body_at(packet);
     if end < 2 {
@@ -325,7 +323,7 @@ fn lie(random: &mut Random, packet: &mut Vec<u8>) {
     packet.splice(1..end, bytes);
 }
 
-/// The same over WebSocket: an upgrade and masked frames, now and then damaged too.
+/// Wraps `bytes` in a WebSocket upgrade and masked frames, and sometimes mutates those too.
 pub fn websocket(seed: u64, number: u64, bytes: &[u8]) -> Vec<u8> {
     let random = &mut Random::seeded(seed.rotate_left(17) ^ number);
     let mut sent = b"GET /mqtt HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
@@ -348,7 +346,7 @@ pub fn websocket(seed: u64, number: u64, bytes: &[u8]) -> Vec<u8> {
     sent
 }
 
-/// A frame of a client (RFC 6455 §5.2), `masked` as it must be.
+/// Builds a client frame (RFC 6455 §5.2), which is only valid if `masked`.
 pub fn frame(first: u8, payload: &[u8], masked: bool) -> Vec<u8> {
     const MASK: [u8; 4] = [0x37, 0xFA, 0x21, 0x3D];
     let mut frame = vec![first];

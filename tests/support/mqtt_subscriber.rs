@@ -1,5 +1,5 @@
-//! A subscriber with a session: it answers as MQTT 5.0 §4.3 asks of a receiver, comes back after each lost connection, and
-//! writes down what it took. Bytes by hand.
+//! A subscriber with a persistent session that follows MQTT 5.0 §4.3, reconnects and records what it receives. Packets
+//! are encoded by hand.
 
 #![allow(clippy::disallowed_methods)] // these tasks are joined here
 
@@ -17,17 +17,16 @@ use tokio::time::timeout;
 use super::mqtt::{Options, Reply, packet, text};
 use super::mqtt_fleet::{name, next, payload, qos};
 
-/// What it took.
+/// Messages that the subscriber received.
 #[derive(Clone, Debug, Default)]
 pub struct Received {
-    /// By the number of the device, in order: with QoS 2 once per exchange, with QoS 1 as often as they came.
+    /// Message numbers by device, in arrival order. QoS 2 counts once per exchange, QoS 1 once per delivery.
     pub messages: BTreeMap<usize, Vec<u32>>,
-    /// With another QoS or payload than was published.
+    /// Number of messages whose QoS or payload differs from the published one.
     pub unexpected: u64,
     pub sessions_lost: u64,
 }
 
-/// A running one.
 pub struct Subscriber {
     shared: Arc<Shared>,
     task: JoinHandle<()>,
@@ -45,7 +44,7 @@ struct State {
     client: String,
     v5: bool,
     subscribed: bool,
-    /// Packet ids of QoS 2 exchanges that are not over.
+    /// Packet IDs of unfinished QoS 2 exchanges.
     open: HashSet<u16>,
     shared: Arc<Shared>,
 }
@@ -70,19 +69,19 @@ impl Subscriber {
         Self { shared, task }
     }
 
-    /// Tells how many messages it took.
+    /// Returns a function that reads the number of received messages.
     pub fn counter(&self) -> impl Fn() -> u64 + Send + use<> {
         let shared = self.shared.clone();
         move || shared.count.load(Ordering::Relaxed)
     }
 
-    /// Ends when it has all, or after `bound`.
+    /// Stops once `all` is satisfied, or after `bound`.
     pub async fn stop(self, all: impl Fn(&BTreeMap<usize, Vec<u32>>) -> bool, bound: Duration) -> Received {
         let end = Instant::now() + bound;
         while Instant::now() < end && !all(&self.shared.received.lock().unwrap().messages) {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        // What would be too much comes next.
+        // Wait a little longer to catch duplicates.
         tokio::time::sleep(Duration::from_secs(2)).await;
         self.shared.stop.store(true, Ordering::Relaxed);
         timeout(Duration::from_secs(30), self.task).await.unwrap().unwrap();

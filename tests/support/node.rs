@@ -1,4 +1,4 @@
-//! Where MQTT.js and Dapr's JavaScript SDK are.
+//! Locates or installs MQTT.js and Dapr's JavaScript SDK.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,10 +1,10 @@
-//! Compares what devices were promised with what arrived. Knows nothing of Tidegate but event ids.
+//! Compares acknowledged events with delivered ones, using only their IDs and checksums.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::fleet::Ledger;
 
-/// One event as it arrived, in the order of arrival (per device at least).
+/// A delivered event. Arrivals must be listed in order, at least per device.
 #[derive(Clone, Debug)]
 pub struct Arrival {
     /// CloudEvents id: `<device>-<n>`.
@@ -13,12 +13,12 @@ pub struct Arrival {
     pub crc: u32,
 }
 
-/// The verdict. Everything but `acknowledged`, `delivered` and `uncertain_delivered` must be 0.
+/// Result of the comparison. All counts except `acknowledged`, `delivered` and `uncertain_delivered` must be 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     /// Events a device got a 202 for.
     pub acknowledged: u64,
-    /// Of these, how many arrived at least once.
+    /// Acknowledged events that arrived at least once.
     pub delivered: u64,
     /// Events offered, never answered, that arrived nevertheless (allowed).
     pub uncertain_delivered: u64,
@@ -30,7 +30,7 @@ pub struct Verdict {
     pub order_violations: u64,
     /// Arrivals nobody sent, or with other data than was sent.
     pub altered: u64,
-    /// The first few things that are wrong, in words.
+    /// Descriptions of the first few violations.
     pub examples: Vec<String>,
 }
 
@@ -47,7 +47,6 @@ impl Verdict {
     }
 }
 
-/// Judges `arrivals` against `ledger`.
 pub fn judge(ledger: &Ledger, arrivals: impl IntoIterator<Item = Arrival>) -> Verdict {
     let mut v = Verdict::default();
     let mut seen: HashMap<(String, u64), u64> = HashMap::new();

@@ -1,4 +1,4 @@
-//! What lies in an outbox of which nothing was delivered.
+//! Reads all events of an outbox that has delivered nothing.
 
 use std::path::Path;
 
@@ -8,7 +8,6 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;
 use tidegate_storage::outbox::Outbox;
 
-/// Everything in a lane.
 pub async fn events(outbox: &Outbox, lane: &str) -> Vec<Event> {
     let last = outbox.status().into_iter().find(|s| s.lane == lane).unwrap().last;
     let mut reader = outbox.reader(lane).unwrap();
@@ -20,7 +19,7 @@ pub async fn events(outbox: &Outbox, lane: &str) -> Vec<Event> {
     events
 }
 
-/// The same where no process uses the outbox.
+/// Opens the outbox of a stopped gateway and returns a lane's events.
 pub async fn events_in(data_dir: &Path, lane: &str) -> Vec<Event> {
     let mut config = EdgeConfig::default();
     config.node.data_dir = data_dir.to_owned();

@@ -1,5 +1,7 @@
-//! Ports for servers of tests: free, each given once in this process, and outside the range from which Linux takes those of
-//! outgoing connections (32768 to 60999 unless told otherwise), which would otherwise take one between its choice and its use.
+//! Allocates free ports for test servers, each once per process.
+//!
+//! The ports lie outside Linux's ephemeral range (32768 to 60999 by default), so no outgoing connection takes one
+//! before its server binds.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::TcpListener;
@@ -9,13 +11,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const FIRST: u16 = 10_000;
 const COUNT: u16 = 22_000;
 
-/// Begins somewhere else in every process, so that tests that run beside one another seldom look at the same ones.
+/// Next port offset. Starts at random, so that concurrent test processes rarely collide.
 static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| {
     let begin = RandomState::new().hash_one(std::process::id()) % u64::from(COUNT);
     AtomicU32::new(u32::try_from(begin).unwrap())
 });
 
-/// A port at which nobody listened a moment ago.
+/// Returns a port that was free a moment ago.
 pub fn free_port() -> u16 {
     for _ in 0..COUNT {
         let turn = NEXT.fetch_add(1, Ordering::Relaxed) % u32::from(COUNT);
@@ -27,7 +29,6 @@ pub fn free_port() -> u16 {
     panic!("no free port from {FIRST} on")
 }
 
-/// Several.
 pub fn free_ports<const N: usize>() -> [u16; N] {
     std::array::from_fn(|_| free_port())
 }

@@ -1,4 +1,4 @@
-//! A real PostgreSQL on a free port, with its files in a directory of its own; gone when dropped.
+//! Runs a real PostgreSQL with its own port and directory until dropped.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -11,32 +11,31 @@ use super::certificates::certificates;
 use super::ports::free_port;
 use super::process::output_file;
 
-/// How long a start or a stop may take.
+/// Timeout for a start or a stop.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A server that can be stopped and started again with what it kept.
+/// A PostgreSQL server that keeps its data across restarts.
 pub struct Postgres {
     dir: tempfile::TempDir,
     port: u16,
     programs: PathBuf,
-    /// Who runs it: it refuses to be run by root.
+    /// User and group ID to run as, because PostgreSQL refuses to run as root.
     user: Option<(u32, u32)>,
     setting: &'static str,
     tls: [PathBuf; 3],
     server: Option<Child>,
 }
 
-/// The password of its user.
 const PASSWORD: &str = "s3cret";
 
-/// Debian keeps them in a directory for each version.
+/// Returns the newest PostgreSQL's binary directory; Debian has one per version.
 fn programs() -> PathBuf {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten().map(|v| v.path().join("bin"));
     let newest = versions.filter(|bin| bin.join("initdb").exists()).max();
     newest.expect("no PostgreSQL in /usr/lib/postgresql: install the Debian package postgresql")
 }
 
-/// The user `postgres`, which comes with the package, if this is root.
+/// Returns the IDs of the package's `postgres` user if the test runs as root.
 fn user(dir: &Path) -> Option<(u32, u32)> {
     if fs::metadata(dir).unwrap().uid() != 0 {
         return None;
@@ -48,13 +47,13 @@ fn user(dir: &Path) -> Option<(u32, u32)> {
 }
 
 impl Postgres {
-    /// Starts one with a database and its owner, both called tidegate. It takes connections with TLS and without.
+    /// Starts a server with a database and owner named tidegate. TLS is optional.
     pub fn start() -> Self {
-        // What tests kill are processes, and no machine: what they have written stays, synced or not.
+        // Tests kill processes, not the machine, so unsynced writes survive.
         Self::start_with("fsync=off")
     }
 
-    /// The same with a setting of postgresql.conf.
+    /// Starts a server with one postgresql.conf setting.
     pub fn start_with(setting: &'static str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let user = user(dir.path());
@@ -85,7 +84,7 @@ impl Postgres {
         command
     }
 
-    /// A `[[sink]]` for it, to which other keys can be added.
+    /// Returns a `[[sink]]` table for this server, to which keys can be appended.
     pub fn sink(&self) -> String {
         let (port, password) = (self.port, self.dir.path().join("password"));
         format!(
@@ -93,12 +92,12 @@ impl Postgres {
         )
     }
 
-    /// Its address, for a client of the test's own.
+    /// Returns the connection URL, including the password.
     pub fn url(&self) -> String {
         format!("postgres://tidegate:{PASSWORD}@127.0.0.1:{}/tidegate", self.port)
     }
 
-    /// The same with TLS.
+    /// Returns a `[[sink]]` table that requires TLS.
     pub fn sink_with_tls(&self) -> String {
         let sink = self.sink().replace("127.0.0.1", "localhost").replace("/tidegate\"", "/tidegate?sslmode=require\"");
         format!("{sink}ca_file = {:?}\n", self.tls[2])
@@ -126,7 +125,7 @@ impl Postgres {
         }
     }
 
-    /// SIGQUIT, at which it ends as after a crash: nothing is finished, nobody is told good-bye.
+    /// Sends SIGQUIT, which makes PostgreSQL exit immediately, as in a crash.
     pub fn crash(&mut self) {
         let mut server = self.server.take().expect("a running PostgreSQL");
         let _ = Command::new("kill").args(["-QUIT", &server.id().to_string()]).status();
@@ -137,7 +136,7 @@ impl Postgres {
         }
     }
 
-    /// What `query` gives, columns with | between them, by PostgreSQL's own client.
+    /// Runs `query` with psql and returns its `|`-separated result.
     pub fn sql(&self, query: &str) -> String {
         self.sql_in("tidegate", query)
     }

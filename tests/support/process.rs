@@ -1,4 +1,4 @@
-//! The built binary as a child process, with its own ports and directories; killed when dropped.
+//! Runs the built binary as a child process with its own ports and directories, and kills it on drop.
 
 use std::fs::{self, File, OpenOptions};
 use std::net::SocketAddr;
@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use super::ports::free_port;
 
-/// `TIDEGATE_TEST_BINARY` if it is set: a release build, or a script that calls a build for another machine with its emulator.
-/// Otherwise what was built for the test.
+/// Returns `TIDEGATE_TEST_BINARY` if set, otherwise `built`. The variable can name a release build, or a script that
+/// runs a cross build in an emulator.
 fn program(built: &Path) -> PathBuf {
     std::env::var_os("TIDEGATE_TEST_BINARY").map_or_else(|| built.to_owned(), PathBuf::from)
 }
@@ -30,7 +30,7 @@ impl Tidegate {
         fs::create_dir_all(dir).expect("test directory");
         let http = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let path = dir.join(format!("{mode}.toml"));
-        // Tests of MQTT write their own section; for the others port 1883 would be taken by the first of them.
+        // Turn MQTT off unless the test configures it, so that tests do not compete for port 1883.
         let mqtt = if mode == "edge" && !config.contains("[mqtt]") { "[mqtt]\nlisten = \"off\"\n\n" } else { "" };
         let needs_dir = mode == "cloud" && !config.contains("[models]");
         let models = if needs_dir { format!("[models]\ndir = {:?}\n\n", dir.join("models")) } else { String::new() };
@@ -42,17 +42,16 @@ impl Tidegate {
         process
     }
 
-    /// Base URL of its HTTP interface.
     pub fn url(&self) -> String {
         format!("http://{}", self.http)
     }
 
-    /// Its configuration, for `--config` of commands.
+    /// Returns the configuration path, for `--config`.
     pub fn config(&self) -> &str {
         self.config.to_str().unwrap()
     }
 
-    /// Its local token, as root finds it; nothing before it answers for the first time.
+    /// Reads the local token file. Returns an empty string if the process has not written it yet.
     pub fn token(&self) -> String {
         let text = fs::read_to_string(&self.config).unwrap();
         let key = if self.mode == "cloud" { "[models]\ndir = " } else { "data_dir = " };
@@ -66,17 +65,15 @@ impl Tidegate {
         format!("Bearer {}", self.token())
     }
 
-    /// Its process id, while it runs.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// What it holds of the machine's memory.
     pub fn resident_bytes(&self) -> u64 {
         self.memory("VmRSS:")
     }
 
-    /// The same without its program's code, which comes and goes: what grows with its work.
+    /// Returns the resident anonymous memory, which excludes the fluctuating pages of program code.
     pub fn own_bytes(&self) -> u64 {
         self.memory("RssAnon:")
     }
@@ -92,7 +89,7 @@ impl Tidegate {
         self.restart_with(&[]);
     }
 
-    /// The same with more arguments, this time.
+    /// Restarts the process with additional arguments for this run only.
     pub fn restart_with(&mut self, arguments: &[&str]) {
         assert!(self.child.is_none(), "{} still runs", self.mode);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("log file");
@@ -108,7 +105,6 @@ impl Tidegate {
         self.child = Some(child);
     }
 
-    /// kill -9.
     pub fn kill9(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
@@ -116,7 +112,7 @@ impl Tidegate {
         }
     }
 
-    /// Sends it a signal by its name, such as STOP.
+    /// Sends a signal by name, such as STOP.
     pub fn signal(&self, name: &str) {
         let pid = self.pid().unwrap().to_string();
         assert!(Command::new("kill").args([&format!("-{name}"), &pid]).status().unwrap().success());
@@ -152,12 +148,11 @@ impl Tidegate {
         agent.get(format!("{}{path}", self.url())).call().ok()?.body_mut().read_json().ok()
     }
 
-    /// Its page of metrics.
     pub fn metrics(&self) -> String {
         ureq::get(format!("{}/metrics", self.url())).call().unwrap().body_mut().read_to_string().unwrap()
     }
 
-    /// The value of a metric's line, by the line's beginning.
+    /// Returns the value of the metrics line that starts with `line`.
     pub fn metric(&self, line: &str) -> f64 {
         let text = self.metrics();
         let found = text.lines().find_map(|l| l.strip_prefix(line)?.strip_prefix(' ')?.parse().ok());
@@ -193,14 +188,12 @@ impl Tidegate {
         }
     }
 
-    /// The last lines of its log.
     pub fn log_tail(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(40)..].join("\n")
     }
 
-    /// Its whole log.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }

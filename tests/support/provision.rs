@@ -1,4 +1,4 @@
-//! Provisioning in this process, with the configuration as a value, and everything it could have changed.
+//! Runs provisioning in-process and takes snapshots of the cluster state that it can change.
 
 use serde_json::{Value, json};
 use tidegate_cli::provision::{ProvisionArgs, RunError, run};
@@ -8,7 +8,6 @@ use tidegate_pulsar::credentials::Credentials;
 
 use super::broker::Broker;
 
-/// A configuration for `broker`.
 pub fn config_for(broker: &Broker, tenant: &str) -> CloudConfig {
     let mut config = CloudConfig::default();
     config.pulsar.service = broker.service_url();
@@ -18,7 +17,7 @@ pub fn config_for(broker: &Broker, tenant: &str) -> CloudConfig {
     config
 }
 
-/// The broker's administration, through Tidegate's own client.
+/// Returns Tidegate's own admin client for `broker`.
 pub fn api(broker: &Broker) -> Admin {
     Admin::new(&broker.admin_url(), &Credentials::None, None).unwrap()
 }

@@ -19,11 +19,11 @@ struct State {
     silent: AtomicBool,
     ended: AtomicBool,
     forwarded: AtomicU64,
-    /// Bytes per second of each connection and way; 0: as fast as they come.
+    /// Rate limit in bytes per second for each connection and direction; 0 is unlimited.
     rate: AtomicU64,
-    /// On the way to the broker: see [`Proxy::share_line`].
+    /// Shared queue toward the broker; see [`Proxy::share_line`].
     line: Mutex<Option<Line>>,
-    /// Of the next connections: whether they are let through.
+    /// Whether each of the next connections is accepted.
     fates: Mutex<VecDeque<bool>>,
     refused: AtomicU64,
     closed: AtomicBool,
@@ -31,12 +31,12 @@ struct State {
     slices: AtomicBool,
 }
 
-/// A link as a modem has it: one queue for all.
+/// A modem-like link with one queue for all connections.
 struct Line {
     bytes_per_s: u64,
-    /// It takes no more than leaves within this time.
+    /// Maximum queuing delay.
     depth: Duration,
-    /// When all that is in it will have left.
+    /// The time at which the queue will be empty.
     free: Instant,
 }
 
@@ -77,35 +77,34 @@ impl Proxy {
         Self { port, state }
     }
 
-    /// The port it listens on.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Cuts all connections at once; new ones are taken.
+    /// Closes all current connections, but accepts new ones.
     pub fn cut(&self) {
         for stream in self.state.open.lock().unwrap().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
-    /// Whether the next connections are let through or closed at once; those after them are.
+    /// Accepts or closes the next connections according to `fates`. Later ones are accepted.
     pub fn let_through(&self, fates: &[bool]) {
         *self.state.fates.lock().unwrap() = fates.iter().copied().collect();
     }
 
-    /// Nobody is let through any more, and who is cut off.
+    /// Closes all connections and refuses new ones.
     pub fn close(&self) {
         self.state.closed.store(true, Ordering::Relaxed);
         self.cut();
     }
 
-    /// Everybody is let through again.
+    /// Accepts connections again.
     pub fn open(&self) {
         self.state.closed.store(false, Ordering::Relaxed);
     }
 
-    /// A captive portal, as hotels and some mobile networks have it: whoever connects gets a web page, whatever he asked for.
+    /// Turns the captive portal on or off. While on, every connection gets an HTTP redirect.
     pub fn portal(&self, on: bool) {
         self.state.portal.store(on, Ordering::Relaxed);
         self.cut();
@@ -116,23 +115,22 @@ impl Proxy {
         self.state.refused.load(Ordering::Relaxed)
     }
 
-    /// Silent: what is sent is swallowed and nothing comes back, and no connection ends. A connection that has lost something stays so.
+    /// Drops all traffic without closing connections. A connection that has lost data stays silent permanently.
     pub fn silence(&self, silent: bool) {
         self.state.silent.store(silent, Ordering::Relaxed);
     }
 
-    /// Each connection moves so many bytes per second each way from now on; 0: as fast as they come.
+    /// Limits each connection to `bytes_per_s` in each direction; 0 is unlimited.
     pub fn slow(&self, bytes_per_s: u64) {
         self.state.rate.store(bytes_per_s, Ordering::Relaxed);
     }
 
-    /// Whatever is sent arrives byte by byte from now on, or no more.
+    /// Turns byte-by-byte forwarding on or off.
     pub fn slices(&self, on: bool) {
         self.state.slices.store(on, Ordering::Relaxed);
     }
 
-    /// Connections that are made from now on share one queue to the broker, which so many bytes per second leave, and which takes
-    /// as much as leaves within `depth`.
+    /// Makes new connections share one queue to the broker, with rate `bytes_per_s` and a maximum delay of `depth`.
     pub fn share_line(&self, bytes_per_s: u64, depth: Duration) {
         *self.state.line.lock().unwrap() = Some(Line { bytes_per_s, depth, free: Instant::now() });
     }
@@ -153,7 +151,7 @@ impl Drop for Proxy {
 
 fn ask_for_login(mut client: TcpStream) {
     let _ = client.set_read_timeout(Some(Duration::from_secs(5)));
-    // A connection that is closed with something unread ends in a reset, and the page with it.
+    // Read first: closing with unread data sends a reset, which would discard the response.
     let _ = client.read(&mut [0; 4096]);
     let _ = client.write_all(
         b"HTTP/1.1 302 Found\r\nLocation: http://login.example/\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
@@ -168,14 +166,14 @@ fn forward(mut from: TcpStream, mut into: TcpStream, state: &State) {
             break;
         }
         state.forwarded.fetch_add(n as u64, Ordering::Relaxed);
-        // 0: as fast as it comes, from now on.
+        // Reread the rate while waiting, because setting it to 0 ends the delay.
         let begun = Instant::now();
         let takes =
             || (n as u64 * 1_000_000).checked_div(state.rate.load(Ordering::Relaxed)).map(Duration::from_micros);
         while let Some(left) = takes().and_then(|takes| takes.checked_sub(begun.elapsed())) {
             std::thread::sleep(left.min(Duration::from_millis(20)));
         }
-        // TCP leaves nothing out: after what was swallowed nothing can come, on this connection.
+        // TCP has no gaps, so nothing may follow dropped data on this connection.
         is_lost |= state.silent.load(Ordering::Relaxed);
         let size = if state.slices.load(Ordering::Relaxed) { 1 } else { n };
         if !is_lost && buffer[..n].chunks(size).any(|piece| into.write_all(piece).is_err()) {
@@ -186,7 +184,7 @@ fn forward(mut from: TcpStream, mut into: TcpStream, state: &State) {
     let _ = from.shutdown(Shutdown::Both);
 }
 
-/// What is read here leaves behind all that was read before, whoever sent it.
+/// Forwards data through the queue that all connections share, in arrival order.
 fn queue(mut from: TcpStream, mut into: TcpStream, state: &State) {
     let (line, leaving) = mpsc::channel::<(Instant, Vec<u8>)>();
     spawn(move || {

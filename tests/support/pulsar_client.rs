@@ -46,7 +46,7 @@ pub async fn receive(
         .unwrap();
     let mut got = Vec::new();
     loop {
-        // Replication may take its time; that nothing more comes is waited for only once enough came.
+        // Replication may be slow, so use the short timeout only once enough messages have arrived.
         let patience = if got.len() < at_least { Duration::from_secs(60) } else { quiet };
         let Ok(Some(message)) = tokio::time::timeout(patience, consumer.next()).await else { break };
         let message = message.unwrap();

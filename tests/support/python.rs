@@ -1,11 +1,11 @@
-//! Where Pulsar's official Python client is, for the tests' independent witnesses, Eclipse Paho's of MQTT, OpenTelemetry's
-//! messages, schemathesis, and ClickHouse's engine.
+//! Provides a Python with the tests' tools: the Pulsar and Paho clients, OpenTelemetry's types, schemathesis and
+//! ClickHouse's engine.
 
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// A Python that has them: TIDEGATE_TEST_PYTHON, or a virtual environment made below target/.
+/// Returns TIDEGATE_TEST_PYTHON, or the interpreter of a virtual environment created below target/.
 pub fn python() -> PathBuf {
     static PYTHON: OnceLock<PathBuf> = OnceLock::new();
     PYTHON.get_or_init(find_python).clone()

@@ -1,4 +1,5 @@
-//! A producer that sends what no client would, and brokers take all the same: metadata that says anything, and checksums that are missing or wrong.
+//! A raw Pulsar producer for malformed messages that brokers still accept: arbitrary metadata, and missing or wrong
+//! checksums.
 
 use std::time::Duration;
 
@@ -11,14 +12,13 @@ use tidegate_pulsar::wire::{Address, Connection, Connector, frame, requests};
 
 use super::broker::Broker;
 
-/// The producer.
 pub struct Raw {
     connection: Connection,
     name: String,
     next: u64,
 }
 
-/// What vouches for a message.
+/// The kind of checksum to send with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checksum {
     Right,
@@ -26,7 +26,7 @@ pub enum Checksum {
     Wrong,
 }
 
-/// A connection to `broker` on which nothing was asked yet.
+/// Opens a fresh connection to `broker`.
 pub async fn connect(broker: &Broker) -> Connection {
     let connector = Connector {
         credentials: Credentials::None,
@@ -42,7 +42,7 @@ pub async fn connect(broker: &Broker) -> Connection {
 impl Raw {
     pub async fn open(broker: &Broker, topic: &str) -> Self {
         let mut connection = connect(broker).await;
-        // A broker serves no topic that nobody has looked up.
+        // A broker only serves a topic after a lookup.
         let service = (Address::parse(&broker.service_url()).unwrap(), None);
         connection.request("looking up", |id| Lookup::new(&service, topic).request(id)).await.unwrap();
         let producer = |request_id| {
@@ -56,12 +56,13 @@ impl Raw {
         Self { connection, name, next: 0 }
     }
 
-    /// What the next message must say.
+    /// Returns valid metadata for the next message.
     pub fn metadata(&self) -> MessageMetadata {
         frame::Sender { producer_id: 1, name: &self.name, publish_time_ms: 7 }.metadata(self.next)
     }
 
-    /// Sends batches of any number of messages, as they say. Brokers count by it, and each would take all that a consumer lets them send.
+    /// Sends batches with false message counts. Brokers charge flow permits by this count, so one batch can use up all
+    /// of a consumer's permits.
     pub async fn send_miscounted(&mut self) {
         for count in [1000, i32::MAX, i32::MIN, -5] {
             let metadata = MessageMetadata { num_messages_in_batch: Some(count), ..self.metadata() }.encode_to_vec();
@@ -83,7 +84,7 @@ impl Raw {
         let before = match checksum {
             Checksum::Right => [&[0x0e_u8, 0x01][..], &crc.to_be_bytes()].concat(),
             Checksum::Missing => Vec::new(),
-            // Behind a broker's own metadata, of two bytes, a broker does not look at it.
+            // A broker does not verify a checksum that follows broker entry metadata (two bytes here).
             Checksum::Wrong => [&[0x0e_u8, 0x02, 0, 0, 0, 2, 8, 1, 0x0e, 0x01][..], &(!crc).to_be_bytes()].concat(),
         };
         let size = 4 + command.len() + before.len() + covered.len();
@@ -93,7 +94,7 @@ impl Raw {
         self.next += 1;
     }
 
-    /// Returns when all is stored: only then is a producer closed.
+    /// Closes the producer, which the broker confirms only once all messages are stored.
     pub async fn finish(mut self) {
         let answer = self.connection.request("closing", |id| requests::close_producer(1, id)).await.unwrap();
         assert!(answer.success.is_some(), "{answer:?}");

@@ -1,4 +1,4 @@
-//! A server that speaks S3 and checks signatures (S3Proxy), with its objects as files in a directory of its own; gone when dropped.
+//! Runs S3Proxy, an S3 server that checks signatures and stores objects as files, until dropped.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use super::ports::free_port;
 use super::process::output_file;
 
-/// How long a start may take.
+/// Startup timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const KEY: &str = "tidegate-test";
 const SECRET: &str = "not-a-secret";
 const BUCKET: &str = "events";
 
-/// A server that can be killed and started again with what it kept.
+/// An S3 server that keeps its data across kills and restarts.
 pub struct S3 {
     dir: tempfile::TempDir,
     port: u16,
@@ -67,7 +67,7 @@ impl S3 {
         }
     }
 
-    /// kill -9. The server writes an object as NAME-UUID and renames it: what it was writing is not an object, and goes.
+    /// Kills the server and deletes its unfinished uploads, which it writes as NAME-UUID before renaming them.
     pub fn kill9(&mut self) {
         if let Some(mut server) = self.server.take() {
             let _ = server.kill();
@@ -94,7 +94,7 @@ impl Drop for S3 {
     }
 }
 
-/// The server's files, fetched once.
+/// Returns the directory of the server's JAR files, downloading them on first use.
 fn jars() -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("s3proxy");
     if !dir.join("complete").exists() {

@@ -1,7 +1,7 @@
-//! Gateways in this process, as many as a test wants. Real in each: the control link, the inbox and its signatures, the
-//! trial's machine, its files, the reports. Simulated: what a configuration is applied to. There is no outbox and no uplink;
-//! the receipt that proves a configuration is that of a report over the gateway's own control link, and a document with
-//! [`BAD`] in it fails the operator's own check.
+//! Simulates many gateways in one process.
+//!
+//! The control link, inbox verification, trial state machine, files and reports are real. There is no outbox or uplink,
+//! so a report's receipt confirms a trial. A document containing [`BAD`] fails the operator's health check.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,19 +31,19 @@ use tidegate_fleet::report::{Lane, Lost, NodeReport, Running, What};
 use tidegate_storage::journal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// `http.max_batch` of a document that no gateway can keep.
+/// The `http.max_batch` value that makes a document fail its trial.
 pub const BAD: usize = 666;
 
-/// Every life of a simulated disk has the same name: none is lost.
+/// Fixed incarnation, because simulated disks are never replaced.
 const INCARNATION: &str = "00ff00ff00ff00ff";
 
-/// How long a gateway may take to stop.
+/// Timeout for stopping a gateway.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
-/// A report that was not taken is sent again after this.
+/// Delay before a failed report is retried.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// What has happened to a gateway's configuration. By `http.max_batch`, which tells the documents of a test apart.
+/// Trial and commit times of a gateway's documents, identified by their `http.max_batch`.
 #[derive(Debug, Default)]
 pub struct Seen {
     tried: Mutex<Vec<(usize, Instant)>>,
@@ -51,12 +51,12 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// When the document was put on trial first.
+    /// Returns when the document's first trial started.
     pub fn tried(&self, max_batch: usize) -> Option<Instant> {
         first(&self.tried, max_batch)
     }
 
-    /// When it was committed first, on disk.
+    /// Returns when the document's first commit was on disk.
     pub fn kept(&self, max_batch: usize) -> Option<Instant> {
         first(&self.kept, max_batch)
     }
@@ -66,17 +66,17 @@ fn first(all: &Mutex<Vec<(usize, Instant)>>, max_batch: usize) -> Option<Instant
     all.lock().unwrap().iter().find(|(of, _)| *of == max_batch).map(|(_, at)| *at)
 }
 
-/// Where gateways belong.
+/// Settings shared by all simulated gateways.
 #[derive(Clone)]
 pub struct Place {
-    /// Of the broker.
+    /// The broker's service URL.
     pub url: String,
     pub tenant: String,
     /// `[downlink]` without its header line.
     pub downlink: String,
-    /// Directories of all gateways.
+    /// Parent of all gateways' directories.
     pub dir: PathBuf,
-    /// Of all of them: each hears only what is for it.
+    /// One command queue shared by all gateways.
     pub commands: Commands,
 }
 
@@ -91,7 +91,7 @@ impl Place {
     }
 }
 
-/// Answers of devices, of which there are none.
+/// An event store that discards command results; there are no devices.
 struct Nowhere;
 
 impl Upstream for Nowhere {
@@ -100,7 +100,7 @@ impl Upstream for Nowhere {
     }
 }
 
-/// One gateway. Its disk outlives its process.
+/// A simulated gateway whose files survive restarts.
 pub struct Simulated {
     pub name: String,
     pub seen: Arc<Seen>,
@@ -110,13 +110,13 @@ pub struct Simulated {
 
 struct Process {
     tasks: Tasks,
-    /// Stopped later: good-bye is said over it.
+    /// Stopped last, because the shutdown report uses the link.
     link_tasks: Tasks,
     link: Link,
 }
 
 impl Simulated {
-    /// Installed, and not started yet.
+    /// Creates a gateway's files without starting it.
     pub fn new(name: &str, place: &Place) -> Self {
         let this = Self { name: name.to_owned(), seen: Arc::default(), place: place.clone(), process: None };
         let Place { url, tenant, downlink, .. } = place;
@@ -133,7 +133,7 @@ impl Simulated {
         self.place.dir.join(&self.name)
     }
 
-    /// Starts its process, with what is on its disk.
+    /// Starts the gateway from its files.
     pub fn start(&mut self) {
         assert!(self.process.is_none(), "{} runs", self.name);
         let path = self.dir().join("edge.toml");
@@ -164,7 +164,7 @@ impl Simulated {
         self.process = Some(Process { tasks, link_tasks, link });
     }
 
-    /// Ends its process, in order: it says good-bye.
+    /// Stops the gateway gracefully, which sends a shutdown report.
     pub async fn stop(&mut self) {
         let Some(Process { tasks, link_tasks, .. }) = self.process.take() else { return };
         assert!(tasks.stop(STOP_MAX).await && link_tasks.stop(STOP_MAX).await, "{} does not stop", self.name);
@@ -174,12 +174,12 @@ impl Simulated {
         self.process.is_some()
     }
 
-    /// Of its control link, for a test that failed.
+    /// Describes the control link's status for failure messages.
     pub fn link(&self) -> String {
         self.process.as_ref().map_or_else(|| "stopped".to_owned(), |p| format!("{:?}", p.link.status()))
     }
 
-    /// The trial's record, as a start would find it.
+    /// Reads the trial record from disk.
     pub fn record(&self) -> Record {
         record(&self.dir().join("downlink"))
     }
@@ -198,7 +198,7 @@ fn record(pushed: &Path) -> Record {
     Slots::open(pushed).unwrap().find().unwrap().record.unwrap().unwrap_or_default()
 }
 
-/// What a configuration is applied to.
+/// Stand-in for the running edge that configurations are applied to.
 struct Devices {
     config: EdgeConfig,
     pushed: PathBuf,
@@ -270,7 +270,7 @@ impl Gateway for Devices {
             let what = What::Present { uptime_s, next_s: 60, lanes: Vec::new(), models: Vec::new() };
             let (node, groups, incarnation) = (node.id, node.groups, INCARNATION.to_owned());
             let software = "simulated".to_owned();
-            // The keeper's own reports say what was accepted.
+            // The config agent's own reports carry the accepted number.
             let report =
                 NodeReport { node, incarnation, at_ms: None, software, groups, committed, trial, accepted: None, what };
             while let Err(reason) = link.report(&report).await {
@@ -287,7 +287,7 @@ impl Gateway for Devices {
     }
 }
 
-/// No devices, and so nobody who subscribes.
+/// A publisher that discards messages; there are no subscribers.
 struct NoBroker;
 
 impl Publisher for NoBroker {

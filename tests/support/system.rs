@@ -15,7 +15,7 @@ pub fn provision_lanes(binary: &Path, dir: &Path, broker: &Broker, lanes: &[&str
     provision_as(binary, dir, &cloud_toml(broker, lanes, partitions));
 }
 
-/// `tidegate provision` of two clusters that replicate the lane "telemetry" to each other; the first is asked first.
+/// Provisions two clusters that replicate the lane "telemetry" to each other, using the first as the primary.
 pub fn provision_replicated(binary: &Path, dir: &Path, clusters: [&Broker; 2], partitions: u32) {
     let [here, _] = clusters;
     let names = clusters.map(|cluster| format!("{:?}", cluster.cluster())).join(", ");
@@ -57,7 +57,7 @@ pub fn edge_toml(dir: &Path, broker: &Broker) -> String {
     edge_toml_in(&dir.join("data"), "edge-1", broker)
 }
 
-/// The same with a data directory and a node id of one's own.
+/// Returns an edge configuration with the given data directory and node ID.
 pub fn edge_toml_in(data: &Path, node: &str, broker: &Broker) -> String {
     format!(
         "[node]\nid = \"{node}\"\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n[uplink]\npulsar = [\"{}\"]\n",

@@ -1,4 +1,4 @@
-//! JSON web tokens for a broker that asks who comes in.
+//! Creates JSON web tokens for brokers with authentication.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use super::python::python;
 /// For tests only.
 pub const SIGNING_KEY: &str = "bm90IGEgc2VjcmV0LCBidXQgbG9uZyBlbm91Z2ggZm9yIEhTMjU2IHRvIHRha2U=";
 
-/// A JSON web token for `role`, made with Python's standard library; it expires after so many seconds.
+/// Creates a JWT for `role` that expires in `seconds`, using Python's standard library.
 pub fn token(role: &str, seconds: u32) -> String {
     let script = "import sys,hmac,hashlib,base64,json,time\n\
         b=lambda d: base64.urlsafe_b64encode(d).rstrip(b'=').decode()\n\
@@ -18,7 +18,7 @@ pub fn token(role: &str, seconds: u32) -> String {
     String::from_utf8(out.stdout).unwrap().trim().to_owned()
 }
 
-/// Settings of a broker that wants such tokens; its own is `admin`.
+/// Returns broker settings that require these tokens; `admin` is the broker's own token.
 pub fn authentication(admin: &str) -> Vec<String> {
     vec![
         "authenticationEnabled=true".to_owned(),

@@ -1,4 +1,4 @@
-//! A topic read and written by Pulsar's own Python client and none of our code.
+//! Reads and writes topics with Pulsar's own Python client, independent of our code.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -10,27 +10,22 @@ use super::python::python;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/topic.py");
 
-/// A message.
 #[derive(Debug, Deserialize)]
 pub struct Message {
-    /// Its key.
     pub key: String,
-    /// Name of its producer.
     pub producer: String,
-    /// Its payload.
     pub data: String,
-    /// What its producer says of it.
     pub properties: BTreeMap<String, String>,
 }
 
-/// The first `n` messages of `topic`, for which it waits; with 0 all that are there.
+/// Waits for the first `n` messages of `topic`. With 0, returns all existing messages.
 pub fn read(service_url: &str, topic: &str, n: usize) -> Vec<Message> {
     let out = Command::new(python()).args([SCRIPT, "read", service_url, topic, &n.to_string()]).output().unwrap();
     assert!(out.status.success(), "topic.py read {topic}: {out:?}");
     String::from_utf8_lossy(&out.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Sends `messages`, which have no line breaks, as `options` say (see topic.py).
+/// Sends `messages`, which must not contain line breaks. See topic.py for `options`.
 pub fn send(service_url: &str, topic: &str, options: &str, messages: &[&str]) {
     let mut child = Command::new(python())
         .args([SCRIPT, "send", service_url, topic, options])

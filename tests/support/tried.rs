@@ -1,5 +1,4 @@
-//! A gateway that takes pushed configuration: the built binary, what it has on disk of a trial, and a device that posts
-//! all the while.
+//! Helpers for configuration trials: a real gateway, access to its trial files, and a device that keeps posting.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -15,26 +14,25 @@ use tidegate_edge::downlink::trial::slots::Slots;
 use super::ports::free_port;
 use super::process::Tidegate;
 
-/// Longer than anything takes on a machine that is busy.
+/// Timeout for any step, generous enough for a busy machine.
 const SOON: Duration = Duration::from_secs(90);
 
-/// How far an assignment has come, as the disk shows it. In this order.
+/// The observable steps of an assignment, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
-    /// It is known to be the newest, and nothing else.
+    /// The assignment is recorded as the newest.
     Accepted,
-    /// Its document lies in a slot.
+    /// Its document is stored in a slot.
     Stored,
-    /// The record says that it is on trial: from here on a start counts.
+    /// The trial is recorded; from now on, restarts count against it.
     OnTrial,
-    /// The log says that it is being applied.
+    /// The log shows that the document is being applied.
     Applied,
-    /// It is decided.
+    /// The trial has an outcome.
     Decided,
 }
 
 impl Step {
-    /// All of them.
     pub const ALL: [Self; 5] = [Self::Accepted, Self::Stored, Self::OnTrial, Self::Applied, Self::Decided];
 }
 
@@ -49,7 +47,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts one with `rest` of its own file (`[uplink]`, `[downlink]`, …).
+    /// Starts a gateway with `rest` (`[uplink]`, `[downlink]`, …) in its local configuration.
     pub fn start(binary: &Path, name: &str, rest: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
@@ -61,12 +59,11 @@ impl Node {
         Self { name: name.to_owned(), process, mqtt, file, data, _dir: dir }
     }
 
-    /// Its own file.
+    /// Returns the path of the local configuration.
     pub fn file(&self) -> &Path {
         &self.file
     }
 
-    /// The directory of models.
     pub fn models(&self) -> PathBuf {
         self.data.join("models")
     }
@@ -88,7 +85,7 @@ impl Node {
         self.process.get("/v1/status").map(|mut status| status["downlink"].take()).unwrap_or_default()
     }
 
-    /// The trial's record, as a start would find it.
+    /// Reads the trial record from disk.
     pub fn record(&self) -> Record {
         let found = Slots::open(&self.pushed()).unwrap().find().unwrap();
         found.record.unwrap().unwrap_or_default()
@@ -108,7 +105,7 @@ impl Node {
             }
             Step::Stored => found().slots.iter().flatten().any(|stored| stored.number >= number.into()),
             Step::OnTrial => record().settled >= number.into(),
-            Step::Applied => self.process.log().contains("is on trial"),
+            Step::Applied => self.process.log().contains("starting a trial of"),
             Step::Decided => {
                 let record = record();
                 record.settled >= number.into() && !on_trial(&record)
@@ -116,13 +113,13 @@ impl Node {
         }
     }
 
-    /// Waits for `step` and kills -9 at once; whatever else has happened by then. It is not started again.
+    /// Waits for `step` and kills the gateway, which may have advanced further by then. Does not restart it.
     pub fn kill_at(&mut self, step: Step, number: u64) {
         self.wait_step(step, number);
         self.process.kill9();
     }
 
-    /// Waits for `step`, looking as often as it can.
+    /// Waits for `step`, polling rapidly.
     pub fn wait_step(&mut self, step: Step, number: u64) {
         let begun = Instant::now();
         while !self.has_reached(step, number) {
@@ -134,13 +131,13 @@ impl Node {
         }
     }
 
-    /// Starts it again after a kill.
     pub fn restart(&mut self) {
         self.process.restart();
         self.process.wait_ready(SOON);
     }
 
-    /// For [`super::central::Central::wait_report`]: that it lives, or its log.
+    /// Panics if the gateway has exited, otherwise returns its status and log tail. For
+    /// [`super::central::Central::wait_report`].
     pub fn alive(&mut self) -> String {
         if let Some(code) = self.process.exited() {
             panic!("it ended with code {code}\n{}", self.process.log_tail());
@@ -148,7 +145,7 @@ impl Node {
         format!("{}\n{}", self.status(), self.process.log_tail())
     }
 
-    /// Asks it to read its own file again.
+    /// Sends SIGHUP to reload the local configuration.
     pub fn hang_up(&self) {
         self.process.signal("HUP");
     }
@@ -159,7 +156,7 @@ impl Node {
     }
 }
 
-/// Posts one event after the other, and each again until it is accepted.
+/// A device that posts events one by one, retrying each until it is accepted.
 pub struct Device {
     stop: Arc<AtomicBool>,
     accepted: Arc<AtomicU64>,
@@ -192,12 +189,11 @@ impl Device {
         Self { stop, accepted, thread: Some(thread.unwrap()) }
     }
 
-    /// How many events were accepted so far.
     pub fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
     }
 
-    /// How many events were accepted.
+    /// Stops the device and returns the number of accepted events.
     pub fn stop(mut self) -> u64 {
         self.end();
         self.accepted.load(Ordering::Relaxed)

@@ -1,4 +1,4 @@
-//! The independent witness: Pulsar's official Python client writes down what is in a topic.
+//! Records a topic's messages with Pulsar's official Python client, as an independent check.
 
 use std::collections::HashMap;
 use std::fs;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::oracle::Arrival;
 use super::python::python;
 
-/// One message as the witness saw it.
+/// A message recorded by the witness.
 #[derive(Clone, Debug)]
 pub struct Seen {
     /// CloudEvents id.
@@ -33,12 +33,12 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Starts to write down `topic` from its first message on.
+    /// Starts recording `topic` from its first message.
     pub fn start(service_url: &str, topic: &str, output: &Path) -> Self {
         Self::start_as(None, service_url, topic, output)
     }
 
-    /// The same with a token, at a broker that wants one.
+    /// Like [`Witness::start`], with an optional token.
     pub fn start_as(token: Option<&str>, service_url: &str, topic: &str, output: &Path) -> Self {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/witness.py");
         let child = Command::new(python())
@@ -66,7 +66,7 @@ impl Witness {
     }
 }
 
-/// The same of several together.
+/// Like [`Witness::settle`], for several witnesses together.
 pub fn settle(witnesses: &[&Witness], count: u64, bound: Duration) -> Vec<Seen> {
     let end = Instant::now() + bound;
     let (mut lengths, mut since) = (Vec::new(), Instant::now());
@@ -84,7 +84,7 @@ pub fn settle(witnesses: &[&Witness], count: u64, bound: Duration) -> Vec<Seen> 
     }
 }
 
-/// Within a partition, a stream's sequences increase: the broker can have dropped or doubled nothing.
+/// Asserts that each stream's sequence numbers increase strictly within a partition.
 pub fn assert_sequences_increase(seen: &[Seen]) {
     let mut last = HashMap::new();
     for message in seen {
@@ -93,7 +93,7 @@ pub fn assert_sequences_increase(seen: &[Seen]) {
     }
 }
 
-/// What the oracle needs of it.
+/// Converts messages to the oracle's input.
 pub fn arrivals(seen: &[Seen]) -> Vec<Arrival> {
     seen.iter().map(|s| Arrival { id: s.id.clone(), crc: s.crc }).collect()
 }

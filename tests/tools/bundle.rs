@@ -1,4 +1,4 @@
-//! `tidegate support-bundle` has what helps, and none of the secrets that were planted wherever one can be.
+//! Tests that `tidegate support-bundle` contains the diagnostic files but none of the planted secrets.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,7 +13,7 @@ use tidegate_fleet::artefact::Digest;
 use super::BINARY;
 use crate::support::process::Tidegate;
 
-/// Every secret has this in it.
+/// Marker contained in every planted secret.
 const SECRET: &str = "s3cr3t";
 
 /// The files of a bundle by name, read with tar.
@@ -52,7 +52,7 @@ fn bundle(dir: &Path, config: &Path, name: &str) -> (i32, BTreeMap<String, Strin
     (run.status.code().unwrap(), files)
 }
 
-/// A document that was pushed, committed, with secrets of its own.
+/// Writes a committed pushed document that contains secrets.
 fn push(data: &Path) {
     let text = format!(
         "[uplink]\ntoken = \"{SECRET}-pushed\"\n[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:1\"\nuser_name = \"me\"\npassword = \"{SECRET}-bridge\"\n\
@@ -106,7 +106,7 @@ fn no_planted_secret_gets_into_a_bundle() {
     has(&files, "data.txt", "outbox/telemetry");
     assert_eq!(edge.terminate(Duration::from_secs(30)), Some(0));
 
-    // With what was pushed over it, and a device file that is wrong.
+    // Again with a pushed document and an invalid devices file.
     push(&data);
     let wrong = format!("[[device]]\nname = \"a\"\npassword = \"{SECRET}\"\ntoken_sha256 = [\"{SECRET}\"]\n");
     std::fs::write(place("devices.toml"), wrong).unwrap();
@@ -116,7 +116,7 @@ fn no_planted_secret_gets_into_a_bundle() {
     has(&files, "outbox.txt", "stopped");
     has(&files, "doctor.txt", "devices.toml");
 
-    // Files that are no configuration: a quote is missing, and a secret stands where none belongs.
+    // Invalid configuration files: a missing quote, and a secret under an unknown key.
     let token_file = format!("token_file = {:?}\n", place("token"));
     for (name, line, said) in [
         ("bad", format!("token = \"{SECRET}\n"), "bad.toml:2"),

@@ -27,12 +27,12 @@ fn a_healthy_gateway_is_fine_and_nothing_is_left_behind() {
     let text = config(dir.path(), free_port(), "");
     let found = examined(dir.path(), "edge", &text);
     found.is_fine();
-    found.has("gateway", "ok", "does not run; it could start");
-    found.has("disk", "ok", "4 KiB are on the disk after");
+    found.has("gateway", "ok", "not running; its addresses are free");
+    found.has("disk", "ok", "writing and syncing 4 KiB takes");
     found.has("pulsar", "warning", "no uplink is configured");
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(left, ["edge.toml"]);
-    // For people: a line for each, and a last one that counts.
+    // The human-readable output has one line per finding, then a summary.
     let file = dir.path().join("edge.toml");
     let (code, out, _) = run(Path::new(BINARY), &["doctor", "--config", file.to_str().unwrap()]);
     assert_eq!(code, 0);
@@ -50,22 +50,22 @@ fn a_closed_port_and_a_taken_one_are_named_with_what_to_do() {
         format!("[uplink]\npulsar = [\"pulsar://127.0.0.1:{}\", \"pulsar://no.such.host.invalid\"]\n", free_port());
     let found = examined(dir.path(), "edge", &config(dir.path(), taken.local_addr().unwrap().port(), &uplink));
     assert_eq!(found.code, 1);
-    found.has("ports", "error", "another program (perhaps another tidegate) has it");
+    found.has("ports", "error", "stop the program that uses this address");
     found.has("pulsar", "error", "Connection refused");
-    found.has("pulsar", "error", "check that Pulsar runs there");
+    found.has("pulsar", "error", "check that Pulsar is running there");
     found.has("pulsar", "error", "cannot find the address of no.such.host.invalid");
 }
 
 #[test]
 fn a_network_that_swallows_everything_costs_a_bounded_time() {
     let dir = tempfile::tempdir().unwrap();
-    // It takes connections and never says a word.
+    // A server that accepts connections and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let uplink = format!("[uplink]\npulsar = [\"pulsar+ssl://{}\"]\n", silent.local_addr().unwrap());
     let begun = Instant::now();
     let found = examined(dir.path(), "edge", &config(dir.path(), free_port(), &uplink));
     assert!(begun.elapsed() < Duration::from_secs(16), "{:?}", begun.elapsed());
-    found.has("pulsar", "error", "TLS and Pulsar's greeting took longer than");
+    found.has("pulsar", "error", "the TLS and Pulsar handshakes took longer than");
 }
 
 #[test]
@@ -92,8 +92,8 @@ fn a_clock_that_differs_from_a_servers_is_found() {
     let found = examined(dir.path(), "cloud", &text);
     assert_eq!(found.code, 1);
     found.has("clock", "error", &format!("s ahead of {admin}"));
-    found.has("pulsar", "error", "check that Pulsar runs there");
-    found.has("provisioned", "error", "is another program there?");
+    found.has("pulsar", "error", "check that Pulsar is running there");
+    found.has("provisioned", "error", "check that this is Pulsar's admin API");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn an_expired_certificate_and_the_key_of_another_are_found() {
     assert_eq!(found.code, 1);
     found.has("certificates", "error", "has expired");
     let found = examined(dir.path(), "edge", &config(dir.path(), free_port(), &tls(&other)));
-    found.has("devices", "error", "is not the key of");
+    found.has("devices", "error", "does not match the certificate");
 }
 
 #[test]
@@ -121,14 +121,14 @@ fn a_secret_that_everybody_reads_and_a_wrong_configuration_are_found() {
     std::fs::create_dir(&data).unwrap();
     std::fs::set_permissions(&data, std::fs::Permissions::from_mode(0o777)).unwrap();
     let token = dir.path().join("token");
-    // {"exp":1}: it ended in 1970.
+    // {"exp":1}: expired in 1970.
     std::fs::write(&token, "e30.eyJleHAiOjF9.c2ln").unwrap();
     std::fs::set_permissions(&token, std::fs::Permissions::from_mode(0o644)).unwrap();
     let uplink = format!("[uplink]\npulsar = [\"pulsar://127.0.0.1:{}\"]\ntoken_file = {token:?}\n", free_port());
     let found = examined(dir.path(), "edge", &config(dir.path(), free_port(), &uplink));
     found.has("permissions", "warning", "sudo chmod o= ");
-    found.has("permissions", "warning", "can be read by every user");
-    found.has("token", "error", "it has expired");
+    found.has("permissions", "warning", "is readable by all users");
+    found.has("token", "error", "the token expired");
     let found = examined(dir.path(), "edge", "[uplnk]\n[http]\nmax_batch = 0\n");
     assert_eq!(found.code, 1);
     found.has("configuration", "error", "did you mean [uplink]?");
@@ -156,13 +156,13 @@ fn a_running_gateway_is_asked_and_not_disturbed() {
             curl.arg(format!("@{}", body.display())).args(["-H", "content-type: application/json", &url]).output();
         String::from_utf8(out.unwrap().stdout).unwrap()
     };
-    // One address alone leaves room to others.
+    // One address cannot fill the outbox alone.
     for address in ["127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.0.4"] {
         let refused = (0..100).map(|_| post(address)).find(|status| status != "202");
         assert_eq!(refused.as_deref(), Some("503"), "{address}");
     }
     let found = examined(dir.path(), "same", &text);
-    found.has("outbox", "error", "devices are answered with 503");
+    found.has("outbox", "error", "devices get 503 responses");
     assert_eq!((found.code, edge.exited()), (1, None));
     assert_eq!(edge.terminate(Duration::from_secs(30)), Some(0));
 }
@@ -179,7 +179,7 @@ fn a_cloud_process_that_waits_for_pulsar_is_not_taken_for_a_stranger_on_its_port
     let mut cloud = Tidegate::start(Path::new(BINARY), "cloud", dir.path(), &text);
     cloud.wait_for("to answer", Duration::from_secs(30), |cloud| cloud.get("/healthz").is_some());
     let found = examined(dir.path(), "same", &std::fs::read_to_string(dir.path().join("cloud.toml")).unwrap());
-    found.has("process", "error", "is not ready: lane telemetry in sink files: ");
+    found.has("process", "error", "but not ready: lane telemetry in sink files: ");
     assert!(found.findings.iter().all(|f| f["check"] != "ports"), "{:#?}", found.findings);
 }
 
@@ -214,7 +214,7 @@ fn commands_know_the_variables_of_the_service_beside_which_they_are_called() {
         let (code, out, err) = run(Path::new(BINARY), &words);
         assert!(code != 0 && format!("{out}{err}").contains(known), "{words:?}: {out}{err}");
     }
-    // What is wrong in them is wrong for each command with that file.
+    // An error in the environment file affects every command that uses this configuration.
     std::fs::write(file("edge.env"), "TIDEGATE_HTTP_LISTEN=nowhere\n").unwrap();
     std::fs::write(file("press.toml"), "[log]\nlevel = \"warn\"\n").unwrap();
     let (edge, press) = (file("edge.toml"), file("press.toml"));

@@ -1,4 +1,4 @@
-//! The commands that a stranger needs at his gateway, with the built program: doctor, outbox, support-bundle, completions, man.
+//! Tests the operator commands of the built binary: doctor, outbox, support-bundle, completions and man.
 
 mod bundle;
 mod doctor;
@@ -13,14 +13,14 @@ use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
-/// What the doctor found.
+/// Exit code and findings of `tidegate doctor`.
 struct Found {
     code: i32,
     findings: Vec<Value>,
 }
 
 impl Found {
-    /// The finding of `check` with `level` whose text or way out has `words`; fails if there is none.
+    /// Returns the finding of `check` and `level` whose text or remedy contains `words`. Panics if there is none.
     fn has(&self, check: &str, level: &str, words: &str) -> &Value {
         let of = |f: &&Value| f["check"] == check && f["level"] == level;
         let text = |f: &Value| format!("{} / {} / {}", f["what"], f["why"], f["do"]);
@@ -28,7 +28,7 @@ impl Found {
         found.unwrap_or_else(|| panic!("no {level} of {check} with {words:?} in {:#?}", self.findings))
     }
 
-    /// Nothing is broken.
+    /// Asserts that there are no errors.
     fn is_fine(&self) {
         let errors: Vec<_> = self.findings.iter().filter(|f| f["level"] == "error").collect();
         assert!(errors.is_empty() && self.code == 0, "exit code {}: {errors:#?}", self.code);

@@ -1,4 +1,4 @@
-//! `tidegate outbox verify`, `peek`, `export`, `import`: a gateway that will not run again hands its events to another one.
+//! Tests moving events from a dead gateway to another with `tidegate outbox verify`, `peek`, `export` and `import`.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::support::process::{Tidegate, run};
 
 const LANES: &str = "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"telemetry\"\n";
 
-/// A gateway's file in `dir`, whose events are compressed and encrypted.
+/// Returns a gateway configuration for `dir` with a compressed and encrypted outbox.
 fn gateway(dir: &Path) -> String {
     let key = dir.join("outbox.key");
     fs::create_dir_all(dir).unwrap();
@@ -47,13 +47,14 @@ fn events_of_a_gateway_that_ends_are_carried_to_another_one_once() {
     post("b/events?type=heat.alarm", "{\"hot\":true}\n{\"hot\":false}\n");
     for words in [&["verify"][..], &["peek"], &["export"], &["import", "-"]] {
         let (code, _, err) = outbox(&old, words);
-        let who = format!("is in use by process {}: stop the gateway first", edge.pid().unwrap());
+        let who = format!("is in use by process {}; stop the gateway first", edge.pid().unwrap());
         assert!(code == 75 && err.contains(&who), "{words:?}: {code} {err}");
     }
     assert!(ok(&old, &["status"]).starts_with("running"));
-    // By its directory alone it cannot be asked, and to look at it is no reason to stop it.
+    assert!(ok(&old, &["status", "--url", &edge.url()]).starts_with("running"));
+    // A running gateway cannot be queried by directory alone, and the error must not suggest stopping it.
     let (code, _, err) = outbox(&old, &["status", "--data-dir", old.join("data").to_str().unwrap()]);
-    assert!(code == 75 && err.contains("give --config") && !err.contains("stop it"), "{code} {err}");
+    assert!(code == 75 && err.contains("file with --config") && !err.contains("stop that process"), "{code} {err}");
     edge.kill9();
     assert!(ok(&old, &["status"]).starts_with("stopped"));
 
@@ -65,7 +66,7 @@ fn events_of_a_gateway_that_ends_are_carried_to_another_one_once() {
         "{peeked}"
     );
     assert_eq!(ok(&old, &["peek", "telemetry", "--from", "2991", "--json"]).lines().count(), 10);
-    assert!(outbox(&old, &["peek", "no"]).2.contains("there are: alarms, telemetry"));
+    assert!(outbox(&old, &["peek", "no"]).2.contains("has these lanes: alarms, telemetry"));
 
     let exported = ok(&old, &["export"]);
     assert_eq!(exported.lines().count(), 3002);
@@ -75,20 +76,20 @@ fn events_of_a_gateway_that_ends_are_carried_to_another_one_once() {
     let config = gateway(&new);
     fs::write(new.join("edge.toml"), format!("[mqtt]\nlisten = \"off\"\n{config}")).unwrap();
     let file = file.to_str().unwrap();
-    assert_eq!(ok(&new, &["import", file]), "3002 events imported, 0 were there already\n");
-    assert_eq!(ok(&new, &["import", file]), "0 events imported, 3002 were there already\n");
+    assert_eq!(ok(&new, &["import", file]), "3002 events imported, 0 skipped as duplicates\n");
+    assert_eq!(ok(&new, &["import", file]), "0 events imported, 3002 skipped as duplicates\n");
     // The same events, in the same lanes and order.
     assert_eq!(ok(&new, &["export"]), exported);
-    // Delivered and gone, they are still known.
+    // Imported events are still recognized after they are delivered and deleted.
     for lane in ["alarms", "telemetry"] {
         fs::remove_dir_all(new.join("data/outbox").join(lane)).unwrap();
     }
-    assert_eq!(ok(&new, &["import", file]), "0 events imported, 3002 were there already\n");
+    assert_eq!(ok(&new, &["import", file]), "0 events imported, 3002 skipped as duplicates\n");
     let (code, out, err) = outbox(&new, &["import", new.join("edge.toml").to_str().unwrap()]);
     assert!(code == 64 && out.starts_with("0 events") && err.contains("line 1: not valid JSON"), "{code} {out}{err}");
 }
 
-/// 75 would have a script try it for ever.
+/// Exit code 75 would make a script retry forever.
 #[test]
 fn a_place_without_an_outbox_is_a_wrong_call() {
     let dir = tempfile::tempdir().unwrap();
@@ -96,7 +97,7 @@ fn a_place_without_an_outbox_is_a_wrong_call() {
         .unwrap();
     for words in [&["status"][..], &["verify"], &["peek"], &["export"]] {
         let (code, _, err) = outbox(dir.path(), words);
-        assert!(code == 64 && err.contains("there is no outbox in "), "{words:?}: {code} {err}");
+        assert!(code == 64 && err.contains("no outbox found in "), "{words:?}: {code} {err}");
     }
 }
 
@@ -117,7 +118,7 @@ fn what_is_damaged_is_named_and_the_rest_is_exported() {
     bytes[middle..middle + 600].fill(0);
     fs::write(&store, bytes).unwrap();
     let (code, out, err) = outbox(&dir, &["verify"]);
-    assert!(code == 1 && out.contains("the blocks that held them are damaged"), "{code} {out}{err}");
+    assert!(code == 1 && out.contains("the blocks that held the events are damaged"), "{code} {out}{err}");
     let left = ok(&dir, &["export"]).lines().count();
-    assert!((45..50).contains(&left) && err.contains(&format!("{} events cannot be read", 50 - left)), "{left} {err}");
+    assert!((45..50).contains(&left) && err.contains(&format!("{} events are damaged and cannot be read", 50 - left)), "{left} {err}");
 }

@@ -1,4 +1,4 @@
-//! Completions and manual pages are made from the command line itself.
+//! Tests the shell completions and man pages generated from the CLI definition.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ fn every_shell_gets_its_completions() {
         let (code, out, err) = run(Path::new(BINARY), &["completions", shell]);
         assert!(code == 0 && out.contains(words) && out.contains("support-bundle"), "{shell}: {out}{err}");
     }
-    // What bash itself makes of it.
+    // Run the completion script in bash itself.
     let script = format!(
         "source <({BINARY} completions bash); COMP_WORDS=(tidegate doc); COMP_CWORD=1; _tidegate tidegate doc tidegate; echo \"${{COMPREPLY[@]}}\""
     );
@@ -34,4 +34,11 @@ fn every_command_has_a_manual_page() {
     }
     let (code, first, _) = run(Path::new(BINARY), &["man"]);
     assert_eq!((code, first), (0, std::fs::read_to_string(place.join("tidegate.1")).unwrap()));
+}
+
+#[test]
+fn an_old_spelling_works_and_warns_once() {
+    let (code, out, err) = run(Path::new(BINARY), &["outbox", "dead", "list", "--help"]);
+    assert!(code == 0 && out.contains("tidegate outbox dead-letters list"), "{out}{err}");
+    assert!(err.lines().count() == 1 && err.contains("use `tidegate outbox dead-letters`"), "{err}");
 }

@@ -1,4 +1,5 @@
-//! `tidegate doctor` against a real broker with TLS and tokens: each missing piece is named, and what a broker remembers.
+//! Tests `tidegate doctor` against a real broker with TLS and tokens: it names each missing setting and shows the
+//! deduplication state.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,15 +16,15 @@ use crate::support::tokens::{authentication, token};
 
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// A broker with TLS and tokens, and what a gateway and a cloud process would have to reach it.
+/// A broker with TLS and tokens, and the credentials to reach it.
 struct Site {
     dir: TempDir,
     broker: Broker,
-    /// The broker's authority.
+    /// The broker's CA certificate.
     authority: PathBuf,
     /// A token that may do everything.
     admin: String,
-    /// What the gateway is configured to trust and to show.
+    /// The CA certificate file in the gateway's configuration; `shown` is its token file.
     ca: PathBuf,
     shown: PathBuf,
 }
@@ -48,7 +49,7 @@ impl Site {
         self.dir.path().join("data")
     }
 
-    /// A gateway's file, but for where it listens.
+    /// Returns a gateway configuration without listeners.
     fn node(&self) -> String {
         let Self { ca, shown, .. } = self;
         format!(
@@ -58,7 +59,7 @@ impl Site {
         )
     }
 
-    /// What is said of the gateway while it does not run.
+    /// Runs the doctor for the stopped gateway.
     fn look(&self) -> Found {
         let text = format!("{}[http]\nlisten = \"127.0.0.1:{}\"\n[mqtt]\nlisten = \"off\"\n", self.node(), free_port());
         examined(self.dir.path(), "stopped", &text)
@@ -87,14 +88,14 @@ fn nothing_is_provisioned_yet(site: &Site) {
     );
     let found = examined(dir.path(), "cloud", &cloud);
     found.has("provisioned", "error", "create tenant tidegate");
-    // Pulsar's own web server does not tell the time (4.0.7); one before it may.
+    // Pulsar's own web server (4.0.7) sends no Date header; a proxy in front of it may.
     found.has("clock", "ok", "");
     let file = dir.path().join("cloud.toml");
     let (code, out, err) = run(Path::new(BINARY), &["provision", "--config", file.to_str().unwrap()]);
     assert_eq!(code, 0, "{out}{err}");
     let found = examined(dir.path(), "cloud", &cloud);
     found.is_fine();
-    found.has("provisioned", "ok", "everything is there");
+    found.has("provisioned", "ok", "subscriptions are set up");
     broker.set_dedup("tidegate/telemetry", false);
     examined(dir.path(), "cloud", &cloud).has("provisioned", "error", "deduplication");
     broker.set_dedup("tidegate/telemetry", true);
@@ -104,18 +105,18 @@ fn authority_token_and_rights_are_wrong_in_turn(site: &Site) {
     let other = tempfile::tempdir().unwrap();
     std::fs::copy(&certificates(other.path(), &["localhost"])[2], &site.ca).unwrap();
     std::fs::write(&site.shown, token("nobody", 3600).replace('.', "x.")).unwrap();
-    site.look().has("pulsar", "error", "give its certificate in uplink.ca_file");
+    site.look().has("pulsar", "error", "add its certificate to uplink.ca_file");
     std::fs::copy(&site.authority, &site.ca).unwrap();
     site.look().has("pulsar", "error", "check uplink.token, uplink.token_file or uplink.certificate_file");
     std::fs::write(&site.shown, token("gateway", 3600)).unwrap();
-    site.look().has("topics", "error", "grant it (docs/security.md)");
+    site.look().has("topics", "error", "grant the missing permission to the token's role");
     site.broker.admin("POST", "namespaces/tidegate/telemetry/permissions/gateway", r#"["produce"]"#);
     let found = site.look();
     found.is_fine();
-    found.has("topics", "ok", "telemetry is there");
+    found.has("topics", "ok", "telemetry exists");
 }
 
-/// Its one connection stays.
+/// The gateway's connection stays up while the doctor runs.
 fn a_running_gateway_is_not_disturbed(site: &Site) {
     let dir = &site.dir;
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &site.node());
@@ -139,10 +140,10 @@ fn a_running_gateway_is_not_disturbed(site: &Site) {
     assert_eq!(edge.terminate(WITHIN), Some(0));
 }
 
-/// The broker is asked what it remembers of it.
+/// The doctor queries the broker's deduplication state for the gateway.
 fn a_stopped_one_is_known_to_the_broker(site: &Site) {
     let Site { dir, broker, .. } = site;
-    site.look().has("topics", "ok", "deduplication is on (it remembers event 2)");
+    site.look().has("topics", "ok", "deduplication is on (last sequence number 2)");
     let copy = dir.path().join("copy");
     assert!(Command::new("cp").arg("-a").arg(site.data()).arg(&copy).status().unwrap().success());
     let twin_node = site.node().replace(site.data().to_str().unwrap(), copy.to_str().unwrap());
@@ -155,5 +156,5 @@ fn a_stopped_one_is_known_to_the_broker(site: &Site) {
     assert_eq!(twin.terminate(WITHIN), Some(0));
     broker.set_dedup("tidegate/telemetry", false);
     broker.unload("tidegate/telemetry/telemetry");
-    site.look().has("topics", "error", "deduplication is off, or the broker has forgotten this gateway");
+    site.look().has("topics", "error", "deduplication is off, or the broker has lost this gateway's producer state");
 }

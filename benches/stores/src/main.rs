@@ -1,5 +1,7 @@
-//! What an embedded database needs to put events on disk, against one `write` and one `fdatasync` of the same bytes in turns with it:
-//! `stores DIRECTORY`. Events have as many bytes as those of `cargo bench --bench outbox`; each commit is on disk before the next begins.
+//! Compares the commit time of embedded databases with one `write` and `fdatasync` of the same bytes.
+//! Usage: `stores DIRECTORY`.
+//!
+//! Events have the same size as in `cargo bench --bench outbox`. Each commit is durable before the next starts.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,7 +16,7 @@ const ROUNDS: usize = 5;
 
 type Failed = Box<dyn std::error::Error>;
 
-/// Puts events with the numbers from the first one on disk, `events` in one commit.
+/// Durably commits a range of events, given as first number and count.
 type Commit = Box<dyn FnMut(u64, u64) -> Result<(), Failed>>;
 
 fn bare(dir: &Path) -> Result<Commit, Failed> {
@@ -25,7 +27,7 @@ fn bare(dir: &Path) -> Result<Commit, Failed> {
     }))
 }
 
-/// As a broker does that syncs for each message: no commit is shared.
+/// Syncs after every event, like a broker without group commit.
 fn each(dir: &Path) -> Result<Commit, Failed> {
     let mut file = File::create(dir.join("each"))?;
     Ok(Box::new(move |_, events| {
@@ -69,7 +71,7 @@ fn sqlite(dir: &Path) -> Result<Commit, Failed> {
     }))
 }
 
-/// Median seconds of a commit with so many events.
+/// Returns the median time in seconds to commit `events` events.
 fn median(commit: &mut Commit, next: &mut u64, events: u64, commits: usize) -> Result<f64, Failed> {
     let mut times = Vec::with_capacity(commits);
     for _ in 0..commits {

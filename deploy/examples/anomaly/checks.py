@@ -1,6 +1,6 @@
-"""Tests of what the figures hang on: counting, reports, time, and that the file says what the network says.
+"""Tests the counting, the fault reports, the time splits, and that the ONNX file scores like the network.
 
-run.sh --quick runs them first.
+run.sh --quick runs these tests first.
 """
 
 import unittest
@@ -22,8 +22,6 @@ from worth import count, threshold_for
 
 
 class Counting(unittest.TestCase):
-    """Thresholds and counts."""
-
     def test_a_threshold_has_the_wanted_recall_and_no_higher_one_has(self) -> None:
         chance = np.random.default_rng(1)
         for _ in range(200):
@@ -54,7 +52,7 @@ class Counting(unittest.TestCase):
 
 
 class Training(unittest.TestCase):
-    """What is trained, and what is written."""
+    """Training and ONNX export."""
 
     def setUp(self) -> None:
         chance = np.random.default_rng(2)
@@ -84,10 +82,10 @@ class Training(unittest.TestCase):
 
 
 class Judging(unittest.TestCase):
-    """The promise."""
+    """The target for false alarms."""
 
     def judged(self, new: np.ndarray) -> bool:
-        """Whether the promise holds for these scores, beside an old model that cannot tell."""
+        """Returns whether these scores meet the target against an old model that scores at random."""
         chance = np.random.default_rng(3)
         faults = np.where(chance.random(2000) < 0.1, 0, -1)
         scored = [
@@ -103,11 +101,11 @@ class Judging(unittest.TestCase):
         chance = np.random.default_rng(4)
         self.assertTrue(self.judged(0.42 + 0.04 * chance.random(2000)))
         self.assertFalse(self.judged(chance.random(2000)))
-        self.assertFalse(self.judged(np.full(2000, np.nan)), "scores that are not there")
+        self.assertFalse(self.judged(np.full(2000, np.nan)), "missing scores")
 
 
 class Sources(unittest.TestCase):
-    """The factory and real series."""
+    """The simulated factory and real series."""
 
     def test_a_seed_repeats_and_ids_are_unique(self) -> None:
         stretch = stretches(quick=True)["heldout"]
@@ -138,7 +136,7 @@ class Sources(unittest.TestCase):
         self.assertEqual(len(telemetry), 1000 - 12)
         self.assertEqual([e["time"] for e in telemetry], sorted(e["time"] for e in telemetry))
         self.assertEqual(set(telemetry[0]["data"]), set(FIELDS))
-        self.assertEqual(before[:-1], after[:-1], "the last value changes the last reading alone")
+        self.assertEqual(before[:-1], after[:-1], "the last value changes only the last reading")
         self.assertEqual(sum(event["type"] == "machine.report" for event in before), 1)
 
 

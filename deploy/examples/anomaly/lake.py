@@ -1,7 +1,6 @@
-"""Reads what the cloud has stored (its sink "files"): telemetry with the gateways' scores, and the reports of faults.
+"""Reads the cloud's "files" sink: telemetry with the gateways' scores, and fault reports.
 
-A reading is faulty when a report names its machine and a time that it lies in. Reports travel apart from telemetry,
-and later.
+A reading is faulty if a report covers its machine and its time. Reports are separate events that arrive later.
 """
 
 import io
@@ -20,7 +19,7 @@ TELEMETRY, REPORT = "machine.telemetry", "machine.report"
 
 @dataclass
 class Scored:
-    """What one role's model said: the version (0: none) and the score (NaN: none) of each reading."""
+    """The version (0 if none) and score (NaN if none) of each reading, from the active or the shadow model."""
 
     version: np.ndarray
     score: np.ndarray
@@ -28,24 +27,24 @@ class Scored:
 
 @dataclass
 class Readings:
-    """Telemetry, a row each."""
+    """Telemetry, one row per reading."""
 
     machines: np.ndarray
     times: np.ndarray  # seconds since 1970
     rows: np.ndarray  # 32-bit floats, a column for each field
-    faults: np.ndarray  # which reported fault it lies in, counted from 0; -1: none
+    faults: np.ndarray  # index of the report that covers the reading, or -1
     active: Scored
     shadow: Scored
     nodes: list[str] = field(default_factory=list)
 
     @property
     def faulty(self) -> np.ndarray:
-        """Whether a report covers it."""
+        """Returns, for each reading, whether a report covers it."""
         return self.faults >= 0
 
 
 def stored(directory: Path) -> Iterator[dict[str, Any]]:
-    """Every event as it is there; files in which the cloud still writes are left out."""
+    """Yields every stored event, except those in files that the cloud is still writing."""
     for path in sorted(directory.rglob("*.ndjson.zst")):
         with path.open("rb") as file:
             text = io.TextIOWrapper(zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True))
@@ -54,9 +53,9 @@ def stored(directory: Path) -> Iterator[dict[str, Any]]:
 
 
 def once(events: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Each event once: a machine that had no answer sends an event again, and after a while nobody removes that.
+    """Removes duplicates, which occur when a machine resends an event after the deduplication window.
 
-    The time is part of it: a machine may count its ids from 1 again after a restart.
+    The key includes the time, because a machine may restart its IDs at 1.
     """
     seen: set[tuple[str, str, str]] = set()
     for event in events:
@@ -67,12 +66,12 @@ def once(events: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
 
 
 def seconds(time: str) -> float:
-    """Seconds since 1970 of an event's time."""
+    """Converts an event's time to seconds since 1970."""
     return datetime.fromisoformat(time.replace("Z", "+00:00")).timestamp()
 
 
 def marked(reports: Iterable[dict[str, Any]], machines: np.ndarray, times: np.ndarray) -> np.ndarray:
-    """Which of the reports covers each reading; -1: none."""
+    """Returns the index of the report that covers each reading, or -1."""
     faults = np.full(len(machines), -1)
     of_machine = {machine: np.flatnonzero(machines == machine) for machine in set(machines)}
     for number, report in enumerate(reports):
@@ -83,14 +82,14 @@ def marked(reports: Iterable[dict[str, Any]], machines: np.ndarray, times: np.nd
 
 
 def readings(events: Iterable[dict[str, Any]], fields: list[str], begins: str = "") -> Readings:
-    """All telemetry that has the fields, of stretches whose ids begin with `begins`, and what is reported of it."""
+    """Collects and labels the telemetry that has all `fields` and whose ID starts with `begins`."""
     telemetry, reports = [], []
     for event in events:
         if event["type"] == REPORT:
             reports.append(event)
         elif event["type"] == TELEMETRY and event["id"].startswith(begins) and all(f in event["data"] for f in fields):
             telemetry.append(event)
-    # Gateways deliver side by side: without an order of its own no training would give the same model twice.
+    # Gateways deliver concurrently, so sort to make training reproducible.
     telemetry.sort(key=lambda event: (event["subject"], event["time"], event["id"]))
     machines = np.array([event["subject"] for event in telemetry], dtype=object)
     times = np.array([seconds(event["time"]) for event in telemetry])
@@ -108,7 +107,7 @@ def readings(events: Iterable[dict[str, Any]], fields: list[str], begins: str = 
 
 
 def scored(telemetry: list[dict[str, Any]], prefix: str) -> Scored:
-    """The attributes that gateways wrote: <prefix>model is name@version, <prefix>score a number."""
+    """Reads the attributes that gateways added: <prefix>model is name@version, <prefix>score is a number."""
     extensions = [event.get("extensions") or {} for event in telemetry]
     version = [int(e.get(f"{prefix}model", "@0").rpartition("@")[2]) for e in extensions]
     score = [float(e.get(f"{prefix}score", "nan")) for e in extensions]

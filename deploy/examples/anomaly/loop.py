@@ -1,6 +1,6 @@
-"""The loop as a whole: telemetry, training, publication, shadow, switch, and the count of what the new model is worth.
+"""Runs the whole loop: send telemetry, train, publish, run as shadow, activate, and compare the two models.
 
-run.sh calls this with everything installed; run.sh --help lists the options. README.md tells the story.
+run.sh installs the dependencies and calls this script. See run.sh --help for options and README.md for details.
 """
 
 import argparse
@@ -30,7 +30,7 @@ from simulate import Factory
 HERE = Path(__file__).resolve().parent
 FETCH_SECONDS = 60
 WAVES, SOAK, ROLLOUT_TIME = "33%,100%", "1s", "5min"  # one of three gateways, then all
-TRIAL_EVENTS, TRIAL_SECONDS = 20, 0.2  # of each gateway while a roll-out is under way: gates judge what is scored
+TRIAL_EVENTS, TRIAL_SECONDS = 20, 0.2  # per gateway during a rollout, because gates need scored events
 SCORE_TOLERANCE = 1e-4  # between the gateway's arithmetic and onnxruntime's
 
 Event = dict[str, Any]
@@ -38,18 +38,18 @@ Source = Factory | Series
 
 
 def say(text: str) -> None:
-    """A line of progress."""
+    """Prints a progress line."""
     print(f"anomaly {time.strftime('%H:%M:%S')}  {text}", flush=True)
 
 
 def gateway_of(event: Event) -> int:
-    """Each machine is connected to one gateway."""
+    """Returns the index of the gateway that the event's machine is connected to."""
     digits = "".join(c for c in event["subject"] if c.isdigit())
     return int(digits or 0) % len(GATEWAYS)
 
 
 class Trial:
-    """Telemetry that goes on while a roll-out is under way, on a thread of its own. Use it with `with`."""
+    """A context manager that keeps sending telemetry from a thread during a rollout."""
 
     def __init__(self, senders: list[Sender], events: Iterator[Event]) -> None:
         self.senders, self.events, self.sent = senders, events, 0
@@ -79,7 +79,7 @@ class Trial:
 
 
 def endless(source: Source) -> Iterator[Event]:
-    """Telemetry of the stretch for roll-outs, again and again under other ids."""
+    """Repeats the telemetry for rollouts forever, with new IDs each time."""
     for again in count():
         for event in source.events(source.trial):
             if event["type"] == lake.TELEMETRY:
@@ -87,7 +87,7 @@ def endless(source: Source) -> Iterator[Event]:
 
 
 class Loop:
-    """The steps, in their order."""
+    """The steps of the example, in order."""
 
     def __init__(self, plant: Plant, source: Source, options: argparse.Namespace) -> None:
         self.plant, self.source, self.options = plant, source, options
@@ -95,7 +95,7 @@ class Loop:
         self.senders = [Sender(process.url) for process in plant.gateways.values()]
 
     def send(self, stretch: str) -> None:
-        """Sends a stretch through all gateways at once and waits until the cloud has stored it."""
+        """Sends one phase through all gateways at once and waits until the cloud has stored it."""
         say(self.source.tell(stretch))
         begun = time.monotonic()
         mine: list[list[Event]] = [[] for _ in self.senders]
@@ -106,15 +106,15 @@ class Loop:
         self.sent += accepted
         self.plant.wait_stored("telemetry", self.sent)
         seconds = time.monotonic() - begun
-        say(f"  {accepted:,} events are through and stored, {seconds:.0f} s, {accepted / seconds:,.0f} a second")
+        say(f"  {accepted:,} events stored in {seconds:.0f} s ({accepted / seconds:,.0f} per second)")
 
     @staticmethod
     def _send(sender: Sender, events: list[Event]) -> int:
         return sum(sender.post(batch) for batch in batches(events))
 
     def train(self, version: int) -> None:
-        """Trains on all that is stored so far, signs, publishes."""
-        say(f"training version {version} on what the cloud has stored, signing, publishing")
+        """Trains a version on all stored events, then signs and publishes it."""
+        say(f"training version {version} on the stored events, then signing and publishing it")
         arguments = [str(self.plant.lake / "telemetry"), "--out", str(self.model(version))]
         arguments += ["--fields", ",".join(self.source.fields)]
         arguments += ["--recall", str(self.options.recall), "--each", self.source.each]
@@ -125,18 +125,18 @@ class Loop:
             raise Failed(f"training of version {version} failed, see above")
 
     def model(self, version: int) -> Path:
-        """The file of a version."""
+        """Returns the path of a version's ONNX file."""
         return self.plant.directory / f"v{version}.onnx"
 
     def roll_out(self, version: int, shadow: bool) -> None:
-        """Brings the version to one gateway, then to all, while telemetry goes on; waits until each scores with it."""
+        """Rolls the version out to one gateway, then to all, and waits until each one scores with it."""
         role, begun = "shadow" if shadow else "active", time.monotonic()
-        gates = self.source.gates[role] if version > 1 else ()  # the first one has nothing to be better than
-        how = f"{'beside the one in use (shadow)' if shadow else 'for use'}, {' '.join(gates) or 'without gates'}"
+        gates = self.source.gates[role] if version > 1 else ()  # version 1 has no baseline
+        how = f"{'as shadow' if shadow else 'as active'}, {' '.join(gates) or 'without gates'}"
         say(f"rolling out version {version}, {how}")
         order = ["model", "rollout", MODEL, str(version), *(["--shadow"] if shadow else []), "--group", GROUP]
         order += ["--waves", WAVES, "--soak", SOAK, *gates, "--wait", "--timeout", ROLLOUT_TIME]
-        # Without gates nobody waits for events; and what comes before a training would be learnt without its reports.
+        # Only gates need this telemetry. It has no fault reports, so sending it before training would mislabel it.
         with Trial(self.senders, self.trial if gates else iter(())) as trial:
             self.plant.tidegate(*order, "--cloud", self.plant.cloud.url)
         self.sent += trial.sent
@@ -144,14 +144,14 @@ class Loop:
             scores = partial(self.scores_with, gateway, role, version)
             wait(f"version {version} on {gateway} ({role})", FETCH_SECONDS, scores, process)
         seconds = time.monotonic() - begun
-        say(f"  done after {seconds:.1f} s, in which {trial.sent:,} more events came; all gateways score with it")
+        say(f"  done after {seconds:.1f} s and {trial.sent:,} more events; all gateways score with it")
 
     def scores_with(self, gateway: str, role: str, version: int) -> bool:
-        """Whether a gateway has loaded the version."""
+        """Returns whether the gateway has loaded the version."""
         return self.plant.metric(gateway, "tidegate_inference_model_version", role=role) == version
 
     def run(self) -> bool:
-        """From the first model to the comparison; whether all claims hold."""
+        """Runs every step and returns whether all checks passed."""
         self.send("bench")
         self.train(1)
         self.roll_out(1, shadow=False)
@@ -165,7 +165,7 @@ class Loop:
         return self.compare()
 
     def compare(self) -> bool:
-        """Reads what the gateways wrote, and judges."""
+        """Compares the two versions by the scores that the gateways wrote."""
         self.plant.wait_stored("telemetry", self.sent)
         events = list(lake.stored(self.plant.lake / "telemetry"))
         fields = list(self.source.fields)
@@ -173,7 +173,7 @@ class Loop:
         return report.judge(held, after, self.source, [*self.checks(events, held), self.alarms(events)])
 
     def alarms(self, events: list[Event]) -> report.Check:
-        """Whether each reading above the threshold has made an alarm."""
+        """Checks that each reading above the threshold raised an alarm."""
         scored = lake.readings(events, list(self.source.fields)).active.score
         above = int((scored > ALARM_ABOVE).sum())
         self.plant.wait_stored("alarms", above)
@@ -181,7 +181,7 @@ class Loop:
         return f"{alarms:,} alarms are stored for {above:,} readings above the threshold", alarms == above
 
     def checks(self, events: list[Event], held: lake.Readings) -> list[report.Check]:
-        """What must hold whatever the models are worth."""
+        """Runs the checks that must pass regardless of model quality."""
         different = sum(1 for _ in lake.once(events))
         both = (held.active.version == 1) & (held.shadow.version == 2)
         checks = [
@@ -190,26 +190,26 @@ class Loop:
         ]
         for version, scored in ((1, held.active), (2, held.shadow)):
             off = float(np.abs(self.offline(version, held.rows) - scored.score)[both].max(initial=0.0))
-            said = f"scores of version {version} by gateways and by onnxruntime differ by {off:.1g} at most"
+            said = f"gateway and onnxruntime scores of version {version} differ by at most {off:.1g}"
             checks.append((said, off <= SCORE_TOLERANCE))
         return checks
 
     def offline(self, version: int, rows: np.ndarray) -> np.ndarray:
-        """What onnxruntime says."""
+        """Scores the rows with onnxruntime."""
         session = onnxruntime.InferenceSession(self.model(version).read_bytes(), providers=["CPUExecutionProvider"])
         return session.run(["score"], {session.get_inputs()[0].name: rows})[0][:, 0]
 
 
 class Parser(argparse.ArgumentParser):
-    """Ends with the code that Tidegate has for wrong usage."""
+    """An argument parser that exits with 64 on usage errors, as Tidegate does."""
 
     def error(self, message: str) -> NoReturn:
-        """Says what is wrong."""
+        """Prints the message and exits."""
         self.exit(64, f"anomaly: {message} (run.sh --help)\n")
 
 
 def parsed() -> argparse.Namespace:
-    """The options; run.sh --help explains them."""
+    """Parses the options, which run.sh --help describes."""
     parser = Parser(prog="run.sh", add_help=False)
     parser.add_argument("--data", nargs="+", type=Path, metavar="FILE")
     parser.add_argument("--labels", type=Path, metavar="FILE")
@@ -220,40 +220,40 @@ def parsed() -> argparse.Namespace:
     parser.add_argument("--keep", action="store_true")
     options = parser.parse_args()
     if options.seeds == 1:
-        parser.error("--seeds: a spread needs two at least, or 0 for none")
+        parser.error("--seeds must be at least 2, or 0 to skip the comparison")
     if options.labels and not options.data:
-        parser.error("--labels belongs to --data")
+        parser.error("--labels requires --data")
     return options
 
 
 def interrupted(number: int, _: FrameType | None) -> None:
-    """A signal ends the example in order."""
+    """Turns a signal into a clean shutdown."""
     raise KeyboardInterrupt(signal.Signals(number).name)
 
 
 def call(script: str, *arguments: str) -> int:
-    """Runs another script of the example. Ctrl-C reaches this one alone, which then ends the other."""
+    """Runs another script of the example. Ctrl-C reaches only this process, which then stops the child."""
     return subprocess.run(
         [sys.executable, str(HERE / script), *arguments], check=False, start_new_session=True
     ).returncode
 
 
 def carried_out(source: Source, options: argparse.Namespace) -> bool:
-    """The loop, with real processes."""
+    """Runs the loop with real processes."""
     say("starting a Pulsar broker, a cloud process and 3 gateways")
     with Plant(program(), source.fields, options.keep) as plant:
         return Loop(plant, source, options).run()
 
 
 def swept(options: argparse.Namespace) -> bool:
-    """The same comparison for other seeds, without processes; prints its own table."""
-    say(f"the same comparison without gateways, {options.seeds} other factories")
+    """Repeats the comparison for other seeds, without gateways, and prints a table."""
+    say(f"repeating the comparison without gateways for {options.seeds} other factories")
     seeds = ["--first", str(options.seed + 1), "--seeds", str(options.seeds)]
     return call("sweep.py", *seeds, "--recall", str(options.recall)) == 0
 
 
 def main() -> int:
-    """Runs it; 0: all claims hold, 1: one does not, 64: usage, 70: it could not be carried out, 130: interrupted."""
+    """Returns the exit code: 0 success, 1 failed check, 64 usage error, 70 could not run, 130 interrupted."""
     options = parsed()
     signal.signal(signal.SIGTERM, interrupted)
     try:

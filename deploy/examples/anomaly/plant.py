@@ -1,4 +1,4 @@
-"""The processes of the example: a broker, the cloud, three gateways; all of them end with it, however it ends."""
+"""Starts the example's processes (a Pulsar broker, the cloud, three gateways) and stops them on exit."""
 
 import json
 import os
@@ -19,18 +19,18 @@ ROOT = Path(__file__).resolve().parents[3]
 GATEWAYS = ("hall-a", "hall-b", "hall-c")
 GROUP = "plant"
 MODEL = "press-anomaly"
-ALARM_ABOVE = 0.5  # of every version: training shifts the scores
+ALARM_ABOVE = 0.5  # the same for every version, because training shifts the scores
 READY_SECONDS = 60
 STOP_SECONDS = 15
 LOG_LINES = 25
 
 
 class Failed(Exception):
-    """Something that the example needs did not happen; says what, and shows the end of a log."""
+    """A step of the example failed. The message names it and may include the end of a log."""
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on."""
+    """Returns unused TCP ports."""
     sockets = [socket.socket() for _ in range(count)]
     for each in sockets:
         each.bind(("127.0.0.1", 0))
@@ -41,7 +41,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def get(url: str) -> Any:
-    """What it answers, as JSON if it is that; None when it does not answer well."""
+    """Returns the response body, parsed if it is JSON, or None if the request fails."""
     try:
         with urllib.request.urlopen(url, timeout=10) as answer:
             text = answer.read().decode()
@@ -54,7 +54,7 @@ def get(url: str) -> Any:
 
 
 class Process:
-    """A Tidegate process with its configuration and log in a directory of its own."""
+    """A Tidegate process with its own directory for configuration and log."""
 
     def __init__(self, program: Path, mode: str, directory: Path, config: str, port: int) -> None:
         directory.mkdir(parents=True)
@@ -62,7 +62,7 @@ class Process:
         path = directory / f"{mode}.toml"
         path.write_text(f'[http]\nlisten = "127.0.0.1:{port}"\n\n{config}')
         with self.log.open("wb") as log:
-            # A group of its own: Ctrl-C reaches this program alone, which stops the others in order.
+            # In a new session, the child does not get Ctrl-C, so this script can stop the processes in order.
             self.child = subprocess.Popen(
                 [program, mode, "--config", path],
                 stdin=subprocess.DEVNULL,
@@ -72,15 +72,15 @@ class Process:
             )
 
     def tail(self) -> str:
-        """The end of its log."""
+        """Returns the last lines of the log."""
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-LOG_LINES:])
 
     def wait_ready(self) -> None:
-        """Until it answers /readyz."""
+        """Waits until /readyz succeeds."""
         wait(f"{self.directory.name} to be ready", READY_SECONDS, lambda: get(f"{self.url}/readyz") is not None, self)
 
     def stop(self) -> None:
-        """SIGTERM, and after a while SIGKILL."""
+        """Sends SIGTERM, then SIGKILL after STOP_SECONDS."""
         self.child.terminate()
         try:
             self.child.wait(STOP_SECONDS)
@@ -90,19 +90,19 @@ class Process:
 
 
 def wait(what: str, seconds: float, is_so: Callable[[], bool], of: Process | None = None) -> None:
-    """Until it is so; fails after `seconds`, or when the process has ended."""
+    """Waits until `is_so` returns true. Fails after `seconds`, or when the process `of` exits."""
     end = time.monotonic() + seconds
     while not is_so():
         if of is not None and of.child.poll() is not None:
-            raise Failed(f"{of.directory.name} ended with code {of.child.returncode}; its log ends with:\n{of.tail()}")
+            raise Failed(f"{of.directory.name} exited with code {of.child.returncode}; its log ends with:\n{of.tail()}")
         if time.monotonic() > end:
             log = f"; the log of {of.directory.name} ends with:\n{of.tail()}" if of is not None else ""
-            raise Failed(f"{seconds:.0f} s passed in vain, waiting for {what}{log}")
+            raise Failed(f"timed out after {seconds:.0f} s waiting for {what}{log}")
         time.sleep(0.1)
 
 
 class Plant:
-    """See the module. Use it with `with`."""
+    """A context manager that owns the processes and their temporary directory."""
 
     def __init__(self, program: Path, fields: tuple[str, ...], keep: bool) -> None:
         self.program, self.fields, self.keep = program, fields, keep
@@ -128,23 +128,23 @@ class Plant:
     def _start(self) -> None:
         broker, admin, bookie, cloud, *edges = free_ports(4 + len(GATEWAYS))
         self._broker("start", "--port", str(broker), "--web-port", str(admin), "--bookie-port", str(bookie))
-        artefact, controller = (
-            self._signing(name, role) for name, role in (("anna", "artefact"), ("controller", "controller"))
+        artifact, controller = (
+            self._signing(name, role) for name, role in (("anna", "artifact"), ("controller", "controller"))
         )
         service = f"pulsar://127.0.0.1:{broker}"
-        config = cloud_config(service, admin, self.directory, artefact)
+        config = cloud_config(service, admin, self.directory, artifact)
         provision = self.directory / "provision.toml"
         provision.write_text(config)
         self.tidegate("provision", "--config", str(provision))
         self.cloud = self._process("cloud", "cloud", config, cloud)
-        # For every command that changes something in the cloud, train.py's too.
+        # Every command that changes something in the cloud needs this token, including those in train.py.
         os.environ["TIDEGATE_CLOUD_TOKEN_FILE"] = str(self.directory / "models" / "local.token")
         for name, port in zip(GATEWAYS, edges, strict=True):
-            config = edge_config(name, service, self.directory / name / "data", artefact, controller, self.fields)
+            config = edge_config(name, service, self.directory / name / "data", artifact, controller, self.fields)
             self.gateways[name] = self._process("edge", name, config, port)
         for process in self.processes:
             process.wait_ready()
-        wait("the cloud to hear the gateways", READY_SECONDS, lambda: self.present() == len(GATEWAYS), self.cloud)
+        wait("the gateways to come online", READY_SECONDS, lambda: self.present() == len(GATEWAYS), self.cloud)
 
     def _process(self, mode: str, name: str, config: str, port: int) -> Process:
         process = Process(self.program, mode, self.directory / name, config, port)
@@ -160,7 +160,7 @@ class Plant:
             )
         if done.returncode != 0:
             said = log.read_text(errors="replace")[-3000:]
-            raise Failed(f"pulsar.sh {arguments[0]} ended with code {done.returncode}:\n{said}")
+            raise Failed(f"pulsar.sh {arguments[0]} exited with code {done.returncode}:\n{said}")
 
     def _signing(self, name: str, role: str) -> str:
         out = self.tidegate("keys", "signing", str(self.directory / f"{name}.key"), "--role", role)
@@ -168,27 +168,27 @@ class Plant:
         return found[0]
 
     def tidegate(self, *arguments: str, code: int = 0) -> str:
-        """Runs a command of the program to its end; what it printed."""
+        """Runs a tidegate command and returns its output."""
         done = subprocess.run([self.program, *arguments], capture_output=True, text=True, check=False)
         if done.returncode != code:
             said = f"{done.stdout}{done.stderr}".strip()
-            raise Failed(f"tidegate {' '.join(arguments)} ended with code {done.returncode}:\n{said}")
+            raise Failed(f"tidegate {' '.join(arguments)} exited with code {done.returncode}:\n{said}")
         return done.stdout + done.stderr
 
     def present(self) -> int:
-        """How many gateways the cloud hears; 0 while it is still reading what was before."""
+        """Returns the number of online gateways, or 0 while the cloud is still reading earlier reports."""
         nodes = get(f"{self.cloud.url}/v1/nodes") or {}
         return sum(bool(node.get("present")) for node in nodes.get("items", []))
 
     def metric(self, gateway: str, name: str, **labels: str) -> float:
-        """The sum of a gateway's metric over all label sets that have these labels."""
+        """Sums a gateway's metric over all series that have these labels."""
         text = get(f"{self.gateways[gateway].url}/metrics") or ""
         wanted = [f'{key}="{value}"' for key, value in labels.items()]
         lines = [line for line in str(text).splitlines() if line.partition("{")[0].partition(" ")[0] == name]
         return sum(float(line.rsplit(" ", 1)[1]) for line in lines if all(label in line for label in wanted))
 
     def wait_stored(self, lane: str, events: int) -> None:
-        """Until the cloud has stored so many events of a lane, in files that are closed."""
+        """Waits until the cloud has stored this many events of the lane in closed files."""
 
         def stored() -> bool:
             audit = get(f"{self.cloud.url}/v1/audit") or {}
@@ -199,7 +199,7 @@ class Plant:
         wait(f"{events} events of {lane} in the cloud's files", 120, stored, self.cloud)
 
     def stop(self) -> None:
-        """Stops everything, in any state; removes the directory unless it is to be kept."""
+        """Stops whatever was started, and removes the directory unless --keep was given."""
         before = [signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)]
         for process in reversed(self.processes):
             process.stop()
@@ -209,15 +209,15 @@ class Plant:
             except Failed as error:
                 print(f"anomaly: {error}")
         if self.keep:
-            print(f"anomaly: kept in {self.directory}")
+            print(f"anomaly: files kept in {self.directory}")
         else:
             shutil.rmtree(self.directory, ignore_errors=True)
         for number, handler in zip((signal.SIGINT, signal.SIGTERM), before, strict=True):
             signal.signal(number, handler)
 
 
-def cloud_config(service: str, admin: int, directory: Path, artefact: str) -> str:
-    """cloud.toml. Files are closed every second, because training reads closed files."""
+def cloud_config(service: str, admin: int, directory: Path, artifact: str) -> str:
+    """Returns cloud.toml. Files rotate every second, because training reads only closed files."""
     quoted = {name: json.dumps(str(directory / name)) for name in ("lake", "models", "controller.key")}
     return f"""[pulsar]
 service = "{service}"
@@ -237,15 +237,15 @@ rotate_after = "1s"
 
 [control]
 controller_key = {quoted["controller.key"]}
-artefact_keys = ["{artefact}"]
+artifact_keys = ["{artifact}"]
 
 [models]
 dir = {quoted["models"]}
 """
 
 
-def edge_config(name: str, service: str, data: Path, artefact: str, controller: str, fields: tuple[str, ...]) -> str:
-    """edge.toml. Machines send what they gathered in batches: an event waits for the scores of its whole batch."""
+def edge_config(name: str, service: str, data: Path, artifact: str, controller: str, fields: tuple[str, ...]) -> str:
+    """Returns edge.toml. latency_max is high because an event waits until its whole batch is scored."""
     pointers = json.dumps([f"/{field}" for field in fields])
     return f"""[node]
 id = "{name}"
@@ -259,7 +259,7 @@ listen = "off"
 pulsar = ["{service}"]
 
 [downlink]
-artefact_keys = ["{artefact}"]
+artifact_keys = ["{artifact}"]
 controller_keys = ["{controller}"]
 
 [[inference]]
@@ -280,5 +280,5 @@ name = "telemetry"
 
 
 def program() -> Path:
-    """The binary that run.sh built, or was told."""
+    """Returns the binary that run.sh built or was given."""
     return Path(os.environ["TIDEGATE_BIN"]).resolve()

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Sourced: a Python with what the example needs (600 MB, most of it scikit-learn's and onnxruntime's libraries), in a directory of
-# its own; made again when requirements.txt changes. Sets anomaly_python.
+# Sourced by run.sh. Creates a virtual environment with the example's packages (600 MB, mostly scikit-learn and onnxruntime)
+# and sets anomaly_python. Recreates the environment when requirements.txt changes.
 anomaly_venv="$PWD/.work/anomaly"
 anomaly_wants=deploy/examples/anomaly/requirements.txt
 if ! cmp -s "$anomaly_wants" "$anomaly_venv/installed"; then

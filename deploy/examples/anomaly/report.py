@@ -1,4 +1,4 @@
-"""The tables at the end, and whether what the example promises holds."""
+"""Prints the final tables and checks whether the new model meets the target."""
 
 from typing import Protocol
 
@@ -8,14 +8,14 @@ from lake import Readings
 from plant import ALARM_ABOVE
 from worth import Count, Each, at_recall, change, count, table, threshold_for
 
-FALSE_ALARMS_DOWN = 0.40  # what the example promises for the simulated factory
+FALSE_ALARMS_DOWN = 0.40  # the target for the simulated factory
 RECALLS = (0.6, 0.7, 0.8, 0.9)
 
 Check = tuple[str, bool]
 
 
 class Judged(Protocol):
-    """What is told of a source."""
+    """The properties of a data source that the report needs."""
 
     unit: str
     each: Each
@@ -23,12 +23,12 @@ class Judged(Protocol):
 
 
 def machine_days(held: Readings) -> float:
-    """Days for which machines were watched, summed over machines."""
+    """Returns the observed days, summed over all machines."""
     return sum(float(np.ptp(held.times[held.machines == machine])) / 86_400 for machine in set(held.machines))
 
 
 def row(name: str, score: np.ndarray, threshold: float, held: Readings, each: Each) -> list[str]:
-    """A line of the first table."""
+    """Returns one row of the first table."""
     counted, found = count(score, held.faults, threshold, each), count(score, held.faults, threshold, "fault")
     per_day = counted.false_alarms / machine_days(held)
     return [
@@ -43,7 +43,7 @@ def row(name: str, score: np.ndarray, threshold: float, held: Readings, each: Ea
 
 
 def compared(held: Readings, source: Judged) -> tuple[str, Count, Count]:
-    """The tables; what the old model counts at the new one's recall, and what the new one counts."""
+    """Returns the tables, the old model's counts at the new model's recall, and the new model's counts."""
     old, new, each = held.active.score, held.shadow.score, source.each
     after = count(new, held.faults, ALARM_ABOVE, each)
     moved = threshold_for(after.recall, old, held.faults, each)
@@ -56,7 +56,7 @@ def compared(held: Readings, source: Judged) -> tuple[str, Count, Count]:
         "",
         "threshold",
         "false alarms",
-        f"per {source.unit} and day",
+        f"per {source.unit} per day",
         f"missed {each}s",
         "recall",
         "faults found",
@@ -72,10 +72,10 @@ def compared(held: Readings, source: Judged) -> tuple[str, Count, Count]:
 
 
 def comparison(held: Readings, source: Judged) -> Check:
-    """Prints the tables; what they say of the claim."""
+    """Prints the tables and checks the target."""
     healthy, scores = ~held.faulty, (held.active.score, held.shadow.score)
     if not held.faulty.any() or not healthy.any() or any(np.isnan(score).any() for score in scores):
-        return "the versions can be compared: faulty readings, healthy ones, and a score of both for each", False
+        return "the comparison needs faulty and healthy readings, each scored by both versions", False
     tables, before, after = compared(held, source)
     print(tables)
     down = 1 - after.false_alarms / max(1, before.false_alarms)
@@ -84,22 +84,22 @@ def comparison(held: Readings, source: Judged) -> Check:
         f"after, {change(before.false_alarms, after.false_alarms)}"
     )
     if not source.judged:
-        return f"{said}; nothing is promised here", True
-    return f"{said}; promised: -{100 * FALSE_ALARMS_DOWN:.0f} % or better", down >= FALSE_ALARMS_DOWN
+        return f"{said}; no target for this run", True
+    return f"{said}; target: -{100 * FALSE_ALARMS_DOWN:.0f} % or better", down >= FALSE_ALARMS_DOWN
 
 
 def afterwards(after: Readings, source: Judged) -> str:
-    """What the new version alone did when it was in use."""
+    """Summarizes the new version's results after it became active."""
     counted = count(after.active.score, after.faults, ALARM_ABOVE, source.each)
     days = machine_days(after)
     return (
-        f"In use afterwards, {days:.0f} {source.unit} days: {counted.false_alarms:,} false alarms "
-        f"({counted.false_alarms / days:.2f} per {source.unit} and day), recall {counted.recall:.3f}.\n"
+        f"After activation, {days:.0f} {source.unit} days: {counted.false_alarms:,} false alarms "
+        f"({counted.false_alarms / days:.2f} per {source.unit} per day), recall {counted.recall:.3f}.\n"
     )
 
 
 def judge(held: Readings, after: Readings, source: Judged, checks: list[Check]) -> bool:
-    """Prints tables and claims; whether all hold."""
+    """Prints the tables and checks, and returns whether all checks passed."""
     units, faulty = len(set(held.machines)), int(held.faulty.sum())
     print(
         f"\nHeld out: {len(held.times):,} readings of {units} {source.unit}{'' if source.unit == 'series' else 's'}, "
@@ -111,7 +111,7 @@ def judge(held: Readings, after: Readings, source: Judged, checks: list[Check]) 
         scored = int((after.active.version == 2).sum())
         checks.append(
             (
-                f"{scored:,} of {len(after.times):,} readings afterwards have the new version's score",
+                f"{scored:,} of {len(after.times):,} readings after activation have the new version's score",
                 scored == len(after.times),
             )
         )

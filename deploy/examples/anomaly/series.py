@@ -1,13 +1,13 @@
-"""Real labelled series as the loop takes them: CSV files of timestamp,value, and JSON with the windows of anomalies.
+"""Loads real labeled series: CSV files of timestamp,value, and a JSON file of anomaly windows.
 
-The format is that of the Numenta Anomaly Benchmark: the windows of each file under its name, with or without its
-directory, as in its labels/combined_windows.json.
+The format is that of the Numenta Anomaly Benchmark (labels/combined_windows.json). Windows are listed under each
+file's name, with or without its directory.
 
-A model sees one event at a time, so the sender puts what went before into each: how far the value is from the week
-before, from the hour before, and from the same time on the day before, all in units of the series' own spread, and
-the time of day. All of it looks back only. Each series is divided by its own time: the first 40 % stand for what was
-known when the old model was made, up to 70 % for what was gathered since, the last 30 % are held out. The windows
-travel as reports when they are over, apart from the readings.
+A model sees one event at a time, so each event includes features of the past. They compare the value with the
+previous week, hour and day, in units of the series' spread, and give the time of day. No feature looks ahead.
+
+Each series is split by time. The old model trains on the first 40%, the new one on the first 70%, and the last 30%
+is held out. Each window is sent as a separate report when it ends.
 """
 
 import bisect
@@ -30,27 +30,27 @@ FIELDS = ("level", "hour_mean", "hour_spread", "step", "day_before", "morning", 
 PARTS = {"bench": (0.0, 0.4), "fleet": (0.4, 0.7), "heldout": (0.7, 1.0)}
 LABELS = ("anomaly_windows.json", "combined_windows.json")
 WEEK, DAY, HOUR = (timedelta(days=7), timedelta(days=1), timedelta(hours=1))
-HISTORY_MIN = 12  # readings before the first that is sent
+HISTORY_MIN = 12  # readings used only as history, before the first one is sent
 
 
 class Line:
-    """One series: its readings with what went before, and its windows."""
+    """One series, with its readings and anomaly windows."""
 
     def __init__(self, number: int, path: Path, windows: list[tuple[datetime, datetime]]) -> None:
         self.name, self.windows = f"{number}-{path.stem}"[:64], windows
         with path.open(newline="") as file:
             table = csv.DictReader(file)
             if not {"timestamp", "value"} <= set(table.fieldnames or ()):
-                raise ValueError(f"{path}: the first line must be timestamp,value")
+                raise ValueError(f"{path}: the header must be timestamp,value")
             rows = [(datetime.fromisoformat(row["timestamp"]), float(row["value"])) for row in table]
         rows.sort()
         if len(rows) < 10 * HISTORY_MIN:
-            raise ValueError(f"{path}: {len(rows)} readings are too few")
+            raise ValueError(f"{path}: too few readings ({len(rows)}); use a longer series")
         self.times = [time for time, _ in rows]
         self.values = np.array([value for _, value in rows])
 
     def at(self, share: float) -> datetime:
-        """The time when this share of the series' time is over."""
+        """Returns the time at this fraction of the series' duration."""
         return (
             self.times[0]
             + share * (self.times[-1] - self.times[0])
@@ -58,7 +58,7 @@ class Line:
         )
 
     def reading(self, n: int) -> dict[str, float]:
-        """The fields of reading n; looks back only."""
+        """Returns the features of reading n, without using later readings."""
         time, value = self.times[n], self.values[n]
         week = self.values[min(bisect.bisect_left(self.times, time - WEEK), n - HISTORY_MIN) : n]
         hour = self.values[bisect.bisect_left(self.times, time - HOUR) : n + 1]
@@ -75,74 +75,74 @@ class Line:
             "morning": math.sin(turn),
             "evening": math.cos(turn),
         }
-        # Beyond ten spreads it is far off, however far.
+        # Clip outliers at ten times the spread.
         return {name: round(float(np.clip(v, -10, 10)), 4) for name, v in fields.items()}
 
 
 class Series:
-    """All series."""
+    """The data source for real series."""
 
     fields = FIELDS
     unit = "series"
     each: Each = "fault"  # windows are wide, and most of a window looks like any other time
     trial = "fleet"
-    # Nothing is known of what versions will say of real series: these must score, no more.
+    # Alarm rates on real series are unknown, so the gates check only for scoring errors.
     gates = {"shadow": ("--gate-errors", "1%"), "active": ("--gate-errors", "1%")}
-    judged = False  # what real data shows is shown, not promised
+    judged = False  # real data has no target
 
     def __init__(self, files: list[Path], labels: Path | None) -> None:
         for path in files:
             if not path.is_file():
-                raise ValueError(f"{path} is no file")
+                raise ValueError(f"{path} is not a file")
         labels = labels or next((found for name in LABELS if (found := files[0].parent / name).exists()), None)
         if labels is None:
-            raise ValueError(f"give --labels FILE: there is no {' or '.join(LABELS)} beside {files[0]}")
+            raise ValueError(f"no {' or '.join(LABELS)} next to {files[0]}; pass --labels FILE")
         windows = {name.rpartition("/")[2]: spans for name, spans in json.loads(labels.read_text()).items()}
         self.lines = []
         for number, path in enumerate(files):
             if path.name not in windows:
-                raise ValueError(f"{labels} says nothing of {path.name}")
+                raise ValueError(f"{labels} has no entry for {path.name}")
             spans = [(datetime.fromisoformat(begin), datetime.fromisoformat(end)) for begin, end in windows[path.name]]
             self.lines.append(Line(number, path, spans))
 
     def tell(self, name: str) -> str:
-        """What the stretch is, for people."""
+        """Describes a phase for the progress output."""
         if name not in PARTS:
             return ""
         begin, end = PARTS[name]
         what = {
-            "bench": "what the old model may learn from",
-            "fleet": "gathered since; version 1 scores",
+            "bench": "training data for version 1",
+            "fleet": "collected later; version 1 scores",
             "heldout": "held out; both versions score",
         }
-        return f"{len(self.lines)} series, {100 * begin:.0f} to {100 * end:.0f} % of each one's time: {what[name]}"
+        return f"{len(self.lines)} series, {100 * begin:.0f} to {100 * end:.0f} % of each: {what[name]}"
 
     def events(self, name: str) -> Iterator[Event]:
-        """All events of a stretch, one of each series in turn."""
+        """Yields the events of a phase, alternating between the series."""
         for events in zip_longest(*(of_line(line, name) for line in self.lines)):
             yield from (event for event in events if event)
 
 
 def of_line(line: Line, name: str) -> Iterator[Event]:
-    """The readings of a stretch of a series, and the reports of the windows that end in it."""
+    """Yields one series' readings in a phase, and reports for the windows that end in it."""
     begin, end = (line.at(share) for share in PARTS[name])
     for n, time in enumerate(line.times):
         if begin <= time < end and n >= HISTORY_MIN:
             yield event(name, "telemetry", line, n, time, line.reading(n))
     for n, (since, until) in enumerate(line.windows):
         if begin <= until < end or (name == "heldout" and until >= end):
-            # Inclusive, as the benchmark counts.
+            # The benchmark's windows include their end time.
             data = {"from": stamp(since), "to": stamp(until + timedelta(seconds=1)), "fault": "anomaly"}
             yield event(name, "report", line, n, until, data)
 
 
 def stamp(time: datetime) -> str:
-    """A time as events have it; series without a zone are taken as they are."""
+    """Formats an event time, without converting time zones."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def event(stretch: str, kind: str, line: Line, n: int, time: datetime, data: dict[str, Any]) -> Event:
-    """A CloudEvent. Times of a series can repeat (clocks are put back), so its number is the id."""
+    """Builds a CloudEvent. Its ID uses the index, because timestamps can repeat when clocks are set back."""
     return {
         "specversion": "1.0",
         "id": f"{stretch}-{kind}-{n}",

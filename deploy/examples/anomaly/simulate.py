@@ -1,17 +1,16 @@
 #!/usr/bin/env python3
-"""A factory: halls with weather and seasons, machines that differ and wear, faults that begin slowly, and reports of
-repairs.
+"""Simulates a factory with weather, seasons, machine wear, gradual faults and repair reports.
 
-  simulate.py --url http://127.0.0.1:8800 --machines 24 --days 7      posts to a gateway, as fast as it answers
+  simulate.py --url http://127.0.0.1:8800 --machines 24 --days 7      posts to a gateway as fast as it answers
 
-Every ten minutes each machine sends an event `machine.telemetry`. No event says what is wrong: when a fault is over,
-an event `machine.report` says which machine had which fault from when to when, as people in the workshop would. Only
-training and counting read these reports; the gateways score telemetry alone.
+Each machine sends a `machine.telemetry` event every ten minutes. Telemetry has no labels. When a fault ends, a
+`machine.report` event gives the machine, the fault and its time span. Only training and evaluation read these
+reports; gateways score only telemetry.
 
-What makes it hard, as in real halls: the temperature of a machine depends on its hall, its load and its own thermal
-inertia; vibration and temperature grow with the hours since the last service, faster on some machines; sensors are
-off by a constant that differs from machine to machine; a knock can look like a broken bearing for one reading; every
-fault begins below the noise, and weak ones stay near it. No threshold and no model separates all of that.
+As in a real factory, no model can be perfect. A machine's temperature depends on its hall, load and thermal inertia.
+Vibration and temperature rise with the hours since the last service, faster on some machines. Each sensor has a
+constant offset. A knock can look like a broken bearing for one reading. Every fault starts below the noise level,
+and weak faults stay close to it.
 """
 
 import argparse
@@ -32,15 +31,15 @@ FAULTS = ("bearing", "cooling", "jam")
 STEP = timedelta(minutes=10)
 STEPS_A_DAY = 144
 FAULT_STEPS = (18, 72)  # 3 to 12 hours
-FAULT_RISE = 0.25  # share of its time until a fault has its whole strength
+FAULT_RISE = 0.25  # fraction of a fault's duration until it reaches full strength
 FAULT_STRENGTH = (0.7, 2.2)
 SERVICE_HOURS = (500, 900)
-KNOCKS = 0.01  # share of readings
+KNOCKS = 0.01  # fraction of readings
 
 
 @dataclass(frozen=True)
 class Stretch:
-    """Which machines run when. The same seed gives the same events; a machine's traits hang on seed and name alone."""
+    """A phase: which machines run, and when. A machine's traits depend only on the seed and its name."""
 
     name: str
     prefix: str
@@ -48,11 +47,11 @@ class Stretch:
     begin: datetime
     days: int
     fault_every_days: float
-    bench: bool = False  # new machines on the maker's bench: any load, a hall that is heated evenly
+    bench: bool = False  # new machines on a test bench: full load range, constant hall temperature
 
 
 def stretches(quick: bool = False) -> dict[str, Stretch]:
-    """The story: three machines on the maker's bench in January, the fleet in March, other machines in April."""
+    """Returns the phases: three machines on a test bench in January, the fleet in March, other machines in April."""
     day = lambda month, day: datetime(2026, month, day, tzinfo=UTC)  # noqa: E731
     machines, less = (6, 3) if quick else (24, 1)
     return {
@@ -65,7 +64,7 @@ def stretches(quick: bool = False) -> dict[str, Stretch]:
 
 
 def hall_temperature(seed: int, hall: int, time: datetime, bench: bool) -> float:
-    """Season, weather of the day, warmer afternoons, and what is peculiar to the hall, in °C."""
+    """Returns the temperature in °C, from the season, the weather, the time of day and the hall's offset."""
     weather = random.Random(f"{seed} {hall} {time.date()}").gauss(0, 1)
     if bench:
         return 17 + 0.5 * weather
@@ -76,7 +75,7 @@ def hall_temperature(seed: int, hall: int, time: datetime, bench: bool) -> float
 
 
 class Machine:
-    """One machine: its traits, its state, and the fault it has, if any."""
+    """One machine, with its traits, state and current fault."""
 
     def __init__(self, seed: int, stretch: Stretch, number: int) -> None:
         self.name, self.stretch, self.seed = f"{stretch.prefix}{number:02}", stretch, seed
@@ -97,7 +96,7 @@ class Machine:
         self.age, self.lasts, self.strength, self.since = 0, 1, 0.0, stretch.begin
 
     def step(self, time: datetime) -> dict[str, float]:
-        """What it measures now."""
+        """Advances one step and returns the measurements."""
         chance = self.random
         self._run(time)
         hall = hall_temperature(self.seed, self.hall, time, self.stretch.bench)
@@ -118,7 +117,7 @@ class Machine:
         return {name: round(value, 3) for name, value in measured.items()}
 
     def _run(self, time: datetime) -> None:
-        """Load by shift, heat behind load, hours until service."""
+        """Updates the load (by shift), the heat (which lags the load) and the hours since the last service."""
         shift = self.nights or (time.weekday() < 5 and 6 <= time.hour < 22)
         wanted = 0.65 if shift else 0.12
         if self.stretch.bench:  # the bench drives machines through all loads
@@ -130,13 +129,13 @@ class Machine:
             self.hours = 0.0
 
     def _amount(self, fault: str) -> float:
-        """How strong this fault is now."""
+        """Returns the current strength of this fault."""
         if self.fault != fault:
             return 0.0
         return self.strength * min(1.0, (self.age + 1) / (FAULT_RISE * self.lasts))
 
     def break_or_mend(self, time: datetime) -> Event | None:
-        """A fault begins, goes on, or ends: then what the workshop reports."""
+        """Starts, continues or ends a fault. Returns a report when one ends."""
         if self.fault is None:
             if self.random.random() < 1 / (STEPS_A_DAY * self.stretch.fault_every_days):
                 self.fault, self.since, self.age = self.random.choice(FAULTS), time, 0
@@ -146,19 +145,19 @@ class Machine:
         return self.mended(time) if self.age >= self.lasts else None
 
     def mended(self, time: datetime) -> Event:
-        """The report on the fault that it had until now."""
+        """Ends the current fault and returns its report."""
         report = {"from": stamp(self.since), "to": stamp(time), "fault": self.fault}
         self.fault = None
         return {"type": "machine.report", "subject": self.name, "time": stamp(time), "data": report}
 
 
 def stamp(time: datetime) -> str:
-    """A time as events have it."""
+    """Formats an event time."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def events(seed: int, stretch: Stretch) -> Iterator[Event]:
-    """All events of a stretch in the order of time; at its end what is broken is reported as well."""
+    """Yields the events of a phase in time order, then reports the faults that are still open."""
     machines = [Machine(seed, stretch, number) for number in range(stretch.machines)]
     for step in range(stretch.days * STEPS_A_DAY):
         time = stretch.begin + step * STEP
@@ -177,53 +176,53 @@ def events(seed: int, stretch: Stretch) -> Iterator[Event]:
 
 
 def named(event: Event, seed: int, stretch: Stretch) -> Event:
-    """With what makes it a CloudEvent: the same event has the same id."""
+    """Adds the CloudEvents attributes. The same event always gets the same ID."""
     kind = event["type"].partition(".")[2]
     event["id"] = f"{stretch.name}-{seed}-{kind}-{event['time']}"
     return {"specversion": "1.0", "source": f"urn:machine:{event['subject']}"} | event
 
 
 class Factory:
-    """The simulated factory as the loop takes it."""
+    """The data source for the simulated factory."""
 
     fields = FIELDS
     unit = "machine"
-    each: Each = "reading"  # what recall counts
-    trial = "trial"  # what goes on while a version is rolled out
-    # Past what anybody expects of a good version somebody should look first. Few machines are behind a gateway, and a
-    # fault lasts for hours: a gate over fewer events would stop a version because two of them are broken.
+    each: Each = "reading"  # the unit of recall
+    trial = "trial"  # the phase that is sent during rollouts
+    # The limits are well beyond what a good version produces. Each gateway has few machines and faults last for hours,
+    # so with fewer events, two broken machines could trip a gate.
     gates = {
-        "shadow": ("--gate-events", "1000", "--gate-disagreed", "20%"),
+        "shadow": ("--gate-events", "1000", "--gate-disagreement", "20%"),
         "active": ("--gate-events", "1000", "--gate-alarms", "40%", "--gate-errors", "1%"),
     }
 
     def __init__(self, seed: int, quick: bool) -> None:
         self.seed, self.stretches = seed, stretches(quick)
-        self.judged = not quick  # a small factory shows that the loop runs, no more
+        self.judged = not quick  # a small factory only shows that the loop runs
 
     def events(self, name: str) -> Iterator[Event]:
-        """All events of a stretch."""
+        """Yields the events of a phase."""
         return events(self.seed, self.stretches[name])
 
     def tell(self, name: str) -> str:
-        """What the stretch is, for people."""
+        """Describes a phase for the progress output."""
         stretch = self.stretches[name]
         when = f"{stretch.machines} machines, {stretch.days} days from {stretch.begin:%d %B}"
         return {
-            "bench": f"commissioning: {when}, on the maker's bench, new, with faults provoked",
-            "fleet": f"the fleet at work: {when}; version 1 scores",
+            "bench": f"commissioning: {when}, new, on a test bench, with induced faults",
+            "fleet": f"production: {when}; version 1 scores",
             "heldout": f"held out: {when}, none of them seen in training; both versions score",
-            "after": f"at work with version 2 alone: {when}",
+            "after": f"production with version 2 active: {when}",
         }[name]
 
 
 def main() -> None:
-    """Reads the options and posts."""
+    """Parses the options and posts the events."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--url", required=True, help="the gateway to post to")
     parser.add_argument("--machines", type=int, default=24)
     parser.add_argument("--days", type=int, default=7)
-    parser.add_argument("--prefix", default="press-", help="what the machines' names begin with (press-)")
+    parser.add_argument("--prefix", default="press-", help="prefix of the machine names (default: press-)")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     begin = datetime(2026, 3, 2, tzinfo=UTC)

@@ -1,11 +1,10 @@
-"""The comparison over several seeds, without gateways: how much of the result is luck, and what it comes from.
+"""Repeats the comparison for several seeds, without gateways, to show how much the result varies and why.
 
   sweep.py [--first 1] [--seeds 5] [--recall 0.8]
 
-Each seed is another factory. Every model is trained by the same code; only what it has seen differs. All are counted
-on the same held-out readings, of machines and weeks that none has seen: the new model at the threshold that it
-brought with it, the others at the threshold that gives them the same recall on the held-out readings, which they
-would not have known.
+Each seed is a different factory. The models differ only in their training data. All are evaluated on the same
+held-out machines and weeks. The new model uses the threshold from its training. The others get the threshold that
+gives the same recall on the held-out readings, which favors them.
 """
 
 import argparse
@@ -20,7 +19,7 @@ from worth import at_recall, count, table
 
 
 class Seen(NamedTuple):
-    """Readings without gateways in between."""
+    """Readings taken directly from the simulator."""
 
     rows: np.ndarray
     faults: np.ndarray
@@ -28,7 +27,7 @@ class Seen(NamedTuple):
 
 
 def seen(seed: int, stretch: Stretch) -> Seen:
-    """What the cloud would have stored of a stretch."""
+    """Returns the readings that the cloud would have stored for a phase."""
     rows, machines, times, reports = [], [], [], []
     for event in events(seed, stretch):
         if event["type"] == "machine.report":
@@ -44,18 +43,18 @@ def seen(seed: int, stretch: Stretch) -> Seen:
 
 
 def of_machines(data: Seen, machines: int) -> Seen:
-    """The first so many machines."""
+    """Returns the readings of the first `machines` machines."""
     mine = np.isin(data.machines, sorted(set(data.machines))[:machines])
     return Seen(data.rows[mine], data.faults[mine], data.machines[mine])
 
 
 def joined(first: Seen, second: Seen) -> Seen:
-    """Both."""
+    """Concatenates two sets of readings."""
     return Seen(*(np.concatenate(pair) for pair in zip(first, second, strict=True)))
 
 
 def of_seed(seed: int, recall: float) -> dict[str, int | float]:
-    """False alarms of each model, the new one's recall at its own threshold, and how many readings were healthy."""
+    """Returns each model's false alarms, the new model's recall, and the number of healthy readings."""
     story = stretches()
     bench, fleet, held = (seen(seed, story[name]) for name in ("bench", "fleet", "heldout"))
     both = joined(bench, fleet)
@@ -76,14 +75,14 @@ def of_seed(seed: int, recall: float) -> dict[str, int | float]:
 
 
 def main() -> None:
-    """Prints a table, means with the spread from seed to seed."""
+    """Prints a table of means and standard deviations across seeds."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--first", type=int, default=1, help="the first seed (1)")
-    parser.add_argument("--seeds", type=int, default=5, help="how many, two at least (5)")
+    parser.add_argument("--first", type=int, default=1, help="the first seed (default: 1)")
+    parser.add_argument("--seeds", type=int, default=5, help="number of seeds, at least 2 (default: 5)")
     parser.add_argument("--recall", type=float, default=0.8)
     options = parser.parse_args()
     if options.seeds < 2:
-        parser.error("--seeds: a spread needs two at least")
+        parser.error("--seeds must be at least 2")
     begun = datetime.now()
     results = []
     for seed in range(options.first, options.first + options.seeds):
@@ -103,8 +102,8 @@ def main() -> None:
         )
     recall = np.array([r["recall"] for r in results])
     spread = f"{recall.mean():.3f} ± {recall.std(ddof=1):.3f}"
-    print(f"{options.seeds} factories; recall of the new model: {spread}; means ± deviation, and (best … worst)\n")
-    print(table(["what a model had seen", "healthy readings with an alarm", "the new one against it"], rows))
+    print(f"{options.seeds} factories; recall of the new model: {spread}; mean ± std. deviation (best … worst)\n")
+    print(table(["training data", "healthy readings with an alarm", "change with new model"], rows))
 
 
 if __name__ == "__main__":

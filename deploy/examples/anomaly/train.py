@@ -1,17 +1,16 @@
 #!/usr/bin/env python3
-"""Trains a model on what the cloud has stored, writes it as ONNX, and may sign and publish it.
+"""Trains a model on the events that the cloud has stored, writes it as ONNX, and optionally publishes it.
 
   train.py DIR --out model.onnx --metrics metrics.json [--fields load,hall,…] [--recall 0.8]
            [--publish NAME --sign KEY [--version N] [--cloud URL] [--tidegate PATH]]
 
-DIR is the directory of the cloud's sink "files". Every machine.telemetry in it counts that has the fields; it is
-faulty when a machine.report says so.
+DIR is the directory of the cloud's "files" sink. Training uses every machine.telemetry event that has all the
+fields. A reading is faulty if a machine.report event covers it.
 
-The threshold is chosen in training, not afterwards: each machine is scored by a network that has not seen that
-machine (cross-validation, machines divided into three parts), and the highest threshold with the wanted recall on
-these scores is taken. Then one network learns from all of it. The threshold travels in the model: the scores are
-shifted so that 0.5 is the threshold of every version. A new version needs no new configuration, and "above 0.5"
-means the same for the one in use and a candidate.
+Training also chooses the threshold, by three-fold cross-validation split by machine. It takes the highest threshold
+that reaches the requested recall, then trains the final network on all readings. The model shifts its scores so that
+the threshold is always 0.5. A new version therefore needs no new configuration, and active and shadow versions are
+comparable.
 """
 
 import argparse
@@ -35,36 +34,35 @@ from simulate import FIELDS
 from worth import Count, Each, count, threshold_for
 
 FOLDS = 3
-FAULTY_MIN = 30  # readings; below that neither network nor threshold means anything
+FAULTY_MIN = 30  # fewer faulty readings give no meaningful network or threshold
 HIDDEN, NETWORKS = 16, 2
 BATCH, STEPS, LEARNING_RATE = 512, 2500, 0.004
-ALARM_ABOVE = 0.5  # of every model, after the shift
+ALARM_ABOVE = 0.5  # the same for every model, after the shift
 OPSET, IR_VERSION = 13, 8
 
 
 @dataclass
 class Trained:
-    """A network and its threshold, and what that is worth on machines that the scoring network had not seen."""
+    """A network, its threshold, and the cross-validation counts at that threshold."""
 
     network: MLPClassifier
     threshold: float
     crossed: Count
 
     def scores(self, rows: np.ndarray) -> np.ndarray:
-        """Unshifted scores: how probable a fault is to the network."""
+        """Returns the unshifted scores: the probability of a fault."""
         return self.network.predict_proba(rows)[:, 1]
 
 
 def network(rows: np.ndarray, faulty: np.ndarray, seed: int) -> MLPClassifier:
-    """One network for raw fields, and the mean of NETWORKS that began from different weights.
+    """Trains NETWORKS networks from different initial weights and merges them into one that takes raw fields.
 
-    A gateway has no operator for scikit-learn's scalers: mean and deviation go into the weights. Networks with one
-    hidden layer put side by side are a wider one, whose output is their mean: what varies from start to start varies
-    less in it.
+    Gateways do not support the ONNX operator for scikit-learn's scalers, so scaling is folded into the weights.
+    Networks with one hidden layer can be joined into a wider one that averages them, which reduces variance.
     """
     mean, deviation = rows.mean(axis=0), rows.std(axis=0) + 1e-6
     scaled, labels = (rows - mean) / deviation, faulty.astype(np.int64)
-    epochs = max(1, STEPS * BATCH // len(rows))  # as many steps of learning for few readings as for many
+    epochs = max(1, STEPS * BATCH // len(rows))  # keeps the number of training steps independent of the data size
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ConvergenceWarning)
         made = [
@@ -90,7 +88,7 @@ def network(rows: np.ndarray, faulty: np.ndarray, seed: int) -> MLPClassifier:
 
 
 def parts(machines: np.ndarray, faulty: np.ndarray, seed: int) -> np.ndarray:
-    """Which part each reading is in; a machine is in one part alone, those with faults are spread over all parts."""
+    """Returns each reading's fold. A machine is in only one fold, and faulty machines are spread over all folds."""
     names = np.random.default_rng(seed).permutation(sorted(set(machines)))
     broken = set(machines[faulty])
     dealt = sorted(names, key=lambda name: name not in broken)
@@ -101,20 +99,20 @@ def parts(machines: np.ndarray, faulty: np.ndarray, seed: int) -> np.ndarray:
 def train(
     rows: np.ndarray, faults: np.ndarray, machines: np.ndarray, recall: float, each: Each = "reading", seed: int = 1
 ) -> Trained:
-    """The network of all readings, with the threshold that others chose across machines."""
+    """Chooses the threshold by cross-validation, then trains a network on all readings."""
     faulty = faults >= 0
     part, score = parts(machines, faulty, seed), np.zeros(len(rows))
     for fold in set(part):
         others = part != fold
         if not faulty[others].any():
-            raise ValueError("faults are reported of too few machines to divide them")
+            raise ValueError("too few machines have fault reports for cross-validation")
         score[~others] = network(rows[others], faulty[others], seed).predict_proba(rows[~others])[:, 1]
     threshold = threshold_for(recall, score, faults, each)
     return Trained(network(rows, faulty, seed), threshold, count(score, faults, threshold, each))
 
 
 def to_model(trained: Trained, columns: int) -> bytes:
-    """As ONNX. Output "score": 0.5 · min(p/t, 1) + 0.5 · max((p − t)/(1 − t), 0) of probability p, threshold t."""
+    """Exports ONNX. For probability p and threshold t, "score" is 0.5 · min(p/t, 1) + 0.5 · max((p − t)/(1 − t), 0)."""
     # Without zipmap the probabilities are a tensor.
     example = np.zeros((1, columns), np.float32)
     model = to_onnx(trained.network, example, options={"zipmap": False}, target_opset={"": OPSET, "ai.onnx.ml": 1})
@@ -149,12 +147,12 @@ def to_model(trained: Trained, columns: int) -> bytes:
 
 
 def day(time: float) -> str:
-    """A day, for people."""
+    """Formats a time as a date."""
     return str(np.datetime64(int(time), "s").astype("datetime64[D]"))
 
 
 def publish(options: argparse.Namespace, told: dict[str, str]) -> str | None:
-    """Signs and hands the model to the cloud, with what it is worth in its signed manifest; what went wrong."""
+    """Signs and publishes the model, with its metrics in the manifest. Returns an error message or None."""
     command = [options.tidegate, "model", "publish", options.publish, options.out, "--sign", options.sign]
     command += ["--version", str(options.version)] if options.version else []
     command += ["--parent", str(options.parent)] if options.parent else []
@@ -162,11 +160,11 @@ def publish(options: argparse.Namespace, told: dict[str, str]) -> str | None:
     for key, value in told.items():
         command += ["--meta", f"{key}={value}"]
     code = subprocess.run(command, check=False).returncode
-    return f"tidegate model publish ended with code {code}" if code else None
+    return f"tidegate model publish exited with code {code}" if code else None
 
 
 def in_use(readings: Readings, each: Each) -> dict[str, str]:
-    """What the version in use was worth on the readings that it scored: why another one is trained."""
+    """Summarizes how the active version performed on the readings that it scored."""
     scored = ~np.isnan(readings.active.score)
     faults = readings.faults[scored]
     if not (faults >= 0).any():
@@ -178,35 +176,34 @@ def in_use(readings: Readings, each: Each) -> dict[str, str]:
 
 
 def parsed() -> argparse.Namespace:
-    """The options."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path, metavar="DIR")
-    parser.add_argument("--out", required=True, help="the model")
-    parser.add_argument("--metrics", help="what it is worth, as JSON")
+    parser.add_argument("--out", required=True, help="output file for the ONNX model")
+    parser.add_argument("--metrics", help="output file for the model's metrics, as JSON")
     parser.add_argument(
-        "--fields", default=",".join(FIELDS), help="of the telemetry's data, in the order of inference.fields"
+        "--fields", default=",".join(FIELDS), help="telemetry fields, in the order of inference.fields"
     )
-    parser.add_argument("--recall", type=float, default=0.8, help="share of faulty readings that must be found (0.8)")
+    parser.add_argument("--recall", type=float, default=0.8, help="fraction of faulty readings to find (default: 0.8)")
     parser.add_argument(
         "--each",
         choices=("reading", "fault"),
         default="reading",
-        help="what recall counts: readings, or faults found at all",
+        help="the unit of recall: faulty readings, or faults found at least once",
     )
-    parser.add_argument("--publish", metavar="NAME", help="publish it under this name when it is written")
-    parser.add_argument("--sign", metavar="KEY", help="file with the secret key that signs it")
-    parser.add_argument("--version", type=int, help="of the model; else the next one")
-    parser.add_argument("--parent", type=int, help="version that it takes the place of")
-    parser.add_argument("--cloud", help="where the cloud listens (http://127.0.0.1:8900)")
-    parser.add_argument("--tidegate", default="tidegate", help="the program (tidegate)")
+    parser.add_argument("--publish", metavar="NAME", help="publish the model under this name")
+    parser.add_argument("--sign", metavar="KEY", help="file with the secret signing key")
+    parser.add_argument("--version", type=int, help="version to publish (default: the next one)")
+    parser.add_argument("--parent", type=int, help="version that this one replaces")
+    parser.add_argument("--cloud", help="URL of the cloud (default: http://127.0.0.1:8900)")
+    parser.add_argument("--tidegate", default="tidegate", help="path of the binary (default: tidegate)")
     options = parser.parse_args()
     if (options.publish is None) != (options.sign is None):
-        parser.error("--publish and --sign belong together")
+        parser.error("--publish and --sign must be used together")
     return options
 
 
 def main() -> str | None:
-    """Reads, trains, writes, publishes; what is wrong, if anything."""
+    """Trains, writes and optionally publishes a model. Returns an error message or None."""
     options = parsed()
     fields = options.fields.split(",")
     readings = lake.readings(lake.once(lake.stored(options.directory)), fields)

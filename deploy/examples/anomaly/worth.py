@@ -1,6 +1,6 @@
-"""Counts what a model is worth: false alarms and misses at a threshold, and thresholds for a wanted recall.
+"""Evaluates a model: counts false alarms and misses at a threshold, and finds the threshold for a given recall.
 
-Recall counts faulty readings, or faults that are found at least once while they last: `each` says which of the two.
+`each` selects the unit of recall: faulty readings, or faults that are found at least once.
 """
 
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ Each = Literal["reading", "fault"]
 
 @dataclass(frozen=True)
 class Count:
-    """Faulty readings (or faults) that are found or missed; healthy readings with an alarm and without."""
+    """A confusion matrix: found and missed faulty readings (or faults), and healthy readings with and without alarm."""
 
     found: int
     missed: int
@@ -22,25 +22,25 @@ class Count:
 
     @property
     def recall(self) -> float:
-        """Share that is found."""
+        """Returns the fraction that was found."""
         return self.found / max(1, self.found + self.missed)
 
 
 def to_find(score: np.ndarray, faults: np.ndarray, each: Each) -> np.ndarray:
-    """Scores of what is to be found: of each faulty reading, or the highest of each fault (-1: healthy)."""
+    """Returns the score of each faulty reading, or the highest score of each fault. In `faults`, -1 means healthy."""
     if each == "reading":
         return score[faults >= 0]
     return np.array([score[faults == fault].max() for fault in np.unique(faults[faults >= 0])])
 
 
 def count(score: np.ndarray, faults: np.ndarray, threshold: float, each: Each = "reading") -> Count:
-    """Above the threshold is an alarm, as on the gateway."""
+    """Counts the results at a threshold. As on a gateway, a score above the threshold is an alarm."""
     wanted, healthy = to_find(score, faults, each) > threshold, score[faults < 0] > threshold
     return Count(int(wanted.sum()), int((~wanted).sum()), int(healthy.sum()), int((~healthy).sum()))
 
 
 def threshold_for(recall: float, score: np.ndarray, faults: np.ndarray, each: Each = "reading") -> float:
-    """The highest threshold with at least this recall, midway between two scores so that no rounding crosses it."""
+    """Returns the highest threshold with at least this recall, midway between two scores to tolerate rounding."""
     wanted = np.sort(to_find(score, faults, each))[::-1]
     least = wanted[max(0, int(np.ceil(recall * len(wanted) - 1e-9)) - 1)]
     below = score[score < least]
@@ -48,17 +48,17 @@ def threshold_for(recall: float, score: np.ndarray, faults: np.ndarray, each: Ea
 
 
 def at_recall(recall: float, score: np.ndarray, faults: np.ndarray, each: Each = "reading") -> Count:
-    """What it counts at the threshold for this recall on these very readings: for comparing models only."""
+    """Counts at the threshold that gives this recall on these same readings. Use it only to compare models."""
     return count(score, faults, threshold_for(recall, score, faults, each), each)
 
 
 def change(before: int, after: int) -> str:
-    """Change in percent, as tables show it."""
+    """Formats the relative change as a percentage."""
     return f"{100 * (after / before - 1):+.0f} %" if before else "-"
 
 
 def table(header: list[str], rows: list[list[str]]) -> str:
-    """Columns under one another: the first to the left, the others to the right."""
+    """Formats a table with the first column aligned left and the others aligned right."""
     widths = [max(len(row[n]) for row in [header, *rows]) for n in range(len(header))]
 
     def line(row: list[str]) -> str:

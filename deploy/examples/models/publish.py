@@ -4,9 +4,9 @@
   publish.py anna.key press-anomaly 7 model.onnx http://127.0.0.1:8900
   publish.py anna.key press-anomaly 7 model.onnx pulsar://127.0.0.1:6650 [TENANT]
 
-Over HTTP it sends the token in TIDEGATE_CLOUD_TOKEN: an operator's, or the local one (docs/operators.md).
+For HTTP, set TIDEGATE_CLOUD_TOKEN to an operator's token or to the content of the cloud's local.token.
 
-pip install cryptography blake3, and requests or pulsar-client."""
+Requires cryptography and blake3, plus requests (HTTP) or pulsar-client (Pulsar)."""
 import base64, json, os, pathlib, sys, uuid
 from blake3 import blake3
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -15,12 +15,12 @@ KIND = "application/vnd.tidegate.model.v1+json"
 key, name, version, path, to, *tenant = sys.argv[1:]
 model = pathlib.Path(path).read_bytes()
 
-# Which bytes the version is; metadata is yours: what it was trained on, how good it is.
+# The manifest identifies the model by size and hash. Metadata is free-form, such as training data or accuracy.
 payload = json.dumps({
     "name": name, "version": int(version), "format": "onnx" if path.endswith(".onnx") else "opaque",
     "size": len(model), "blake3": blake3(model).hexdigest(), "metadata": {"trained_on": "lake/2026-10"},
 }).encode()
-# DSSE: what is signed names its type and both lengths.
+# DSSE signs the payload type and the payload, each prefixed with its length.
 signature = load_pem_private_key(pathlib.Path(key).read_bytes(), None).sign(
     b"DSSEv1 %d %s %d %s" % (len(KIND), KIND.encode(), len(payload), payload))
 text = lambda data: base64.b64encode(data).decode()

@@ -1,5 +1,5 @@
-# KubeEdge: gateways are nodes of a far cluster, without its network. The pod has the node's own addresses, so the host's
-# ports are the container's, and the edge goes on when the cloud's API cannot be reached.
+# Values for KubeEdge, where gateways are remote nodes without the cluster network. The pod uses the host network, so the container
+# ports are the host ports. The edge keeps running when the Kubernetes API is unreachable.
 edge:
   hostNetwork: true
   nodeSelector: {node-role.kubernetes.io/edge: ""}

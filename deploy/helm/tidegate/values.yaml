@@ -1,15 +1,15 @@
-# Each cluster runs one side: the gateways' cluster the edge, central operations the cloud.
+# Enable one role per cluster: edge in the gateways' cluster, cloud in the central one.
 
 image:
-  repository: tidegate # deploy/docker/Dockerfile makes it
-  tag: "" # the chart's appVersion
+  repository: tidegate # built from deploy/docker/Dockerfile
+  tag: "" # defaults to the chart's appVersion
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
 edge:
   enabled: true
-  # The edge.toml of all gateways; each one's name is its node's. Every key: config/edge.toml. Addresses that devices reach
-  # have TLS and known devices; 8800 has no host port: it is for probes and metrics alone.
+  # The edge.toml of all gateways; see config/edge.toml for every key. Each gateway is named after its node. The ports for devices
+  # require TLS and authentication. Port 8800 has no host port and serves only probes and metrics.
   config: |
     [node]
     data_dir = "/var/lib/tidegate"
@@ -36,29 +36,29 @@ edge:
 
     [log]
     format = "json"
-  # Wins over http.listen. Empty: 0.0.0.0:8800 does if the probes cannot reach that one (another port, 127.0.0.1, [::1], none).
+  # Overrides http.listen. If empty, 0.0.0.0:8800 is used when the probes cannot reach http.listen (unset, loopback or another port).
   httpListen: ""
   tlsSecret: tidegate-tls # tls.crt, tls.key: tidegate keys server
   devicesSecret: tidegate-devices # devices.toml: tidegate devices add
-  # The node's directory for events. It must be there and belong to 10001: install -d -o 10001 -g 10001 -m 750 /var/lib/tidegate
+  # The host directory for events. It must exist and be owned by 10001: install -d -o 10001 -g 10001 -m 750 /var/lib/tidegate
   hostPath: /var/lib/tidegate
-  httpsPort: 8843 # of the node
-  mqttsPort: 8883 # of the node
-  # Without a network plug-in on the node (KubeEdge) the pod has the node's addresses.
+  httpsPort: 8843 # host port
+  mqttsPort: 8883 # host port
+  # Enable on nodes without a network plugin (KubeEdge).
   hostNetwork: false
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
   resources:
     requests: {cpu: 50m, memory: 64Mi, ephemeral-storage: 16Mi}
-    # "tidegate check" says what clients can hold at most: 668 MiB with the defaults of [mqtt].
+    # "tidegate check" prints the most memory that clients can use: 668 MiB with the [mqtt] defaults.
     limits: {memory: 1Gi, ephemeral-storage: 64Mi}
   metrics:
     serviceMonitor: false # needs the Prometheus operator
-    # More labels of the ServiceMonitor. kube-prometheus-stack looks only at those with its own release: {release: NAME}
+    # Additional ServiceMonitor labels. kube-prometheus-stack selects only those with its release label: {release: NAME}
     labels: {}
     interval: 30s
-    # A token with the role "operator" in devices.toml: /metrics is not for everybody in the network.
+    # A token with the role "operator" in devices.toml, which is required to read /metrics remotely.
     tokenSecret: {name: tidegate-metrics, key: token}
 
 cloud:
@@ -85,8 +85,8 @@ cloud:
     [log]
     format = "json"
   httpListen: "" # as above, with port 8900
-  # A Secret of this namespace, whose files are in /etc/tidegate/secret: what the configuration names as token_file, controller_key,
-  # password_file, certificate_file, …
+  # A Secret in this namespace, mounted at /etc/tidegate/secret. Use it for files that the configuration references, such as
+  # token_file, controller_key, password_file and certificate_file.
   secret: ""
   storage:
     size: 50Gi
@@ -96,7 +96,7 @@ cloud:
     limits: {memory: 2Gi, ephemeral-storage: 64Mi}
   nodeSelector: {}
   tolerations: []
-  # Who may ask port 8900, which shows events and audit: pods of this namespace, and of namespaces with these labels.
+  # Restricts port 8900, which exposes events and the audit, to pods in this namespace and in namespaces with these labels.
   networkPolicy:
     enabled: true
     namespaceLabels: {kubernetes.io/metadata.name: monitoring}

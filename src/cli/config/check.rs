@@ -1,4 +1,4 @@
-//! `tidegate config check`: says what is wrong with a document, or what it does.
+//! `tidegate config check`: validates a document and lists the keys that it sets.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,13 @@ use tidegate_config::overlay::{Overlaid, Pushed, check_alone};
 use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 
 pub(super) const AFTER: &str = "\
-A document is the part of a gateway's configuration (edge.toml) that can be pushed: everything but who the gateway is \
-([node]), the addresses that it listens on, whom it trusts ([downlink]), its tenant, and the log's format. A key that the \
-document has replaces the gateway's own; so does each of [[lane]], [[mapping]] and [[bridge]] as a whole. What cannot take \
-effect without a restart, such as [commands] and [tls], must be as the gateway's own file says.
+A document is the part of a gateway's configuration (edge.toml) that can be pushed: everything except the gateway's
+identity ([node]), its listen addresses, its trusted keys ([downlink]), its tenant and the log format. A key in the
+document replaces the local value; [[lane]], [[mapping]] and [[bridge]] are each replaced as a whole. Settings that need
+a restart, such as [commands] and [tls], must match the local configuration.
 
-Without --config it is checked as the cloud does, which does not see the gateway's files. With the gateway's own file it \
-is checked as that gateway will do, over that file.
+Without --config, the document is validated as in the cloud, which cannot see the gateway's files. With --config, it is
+applied to that local configuration and validated as on the gateway.
 
   [uplink]
   pulsar = [\"pulsar+ssl://broker.example\"]
@@ -26,18 +26,17 @@ is checked as that gateway will do, over that file.
   tidegate config check press.toml --config edge.toml
   tidegate config check press.toml --policy policy.rego
 
-Exit codes: 0 in order, 64 not.";
+Exit codes: 0 valid; 64 invalid.";
 
-/// What to check.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// The document, as TOML or signed
+    /// Document to validate, as plain TOML or signed
     file: PathBuf,
-    /// The gateway's own file, over which it is checked
+    /// Local configuration of the gateway to apply the document to
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[cfg(feature = "cloud")]
-    /// A policy in Rego that must not deny it; config/policy.rego is an example. May be given several times
+    /// Rego policy that the document must satisfy, such as config/policy.rego; can be repeated
     #[arg(long, value_name = "FILE")]
     policy: Vec<PathBuf>,
 }
@@ -60,28 +59,32 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     Ok(summary(&name, &overlaid))
 }
 
-/// Gateways refuse a document that they could not try without a restart; without the gateway's file it can only be guessed.
+/// Checks that the document changes no key that needs a restart, because gateways reject such documents.
+///
+/// Without the local configuration, compares with the defaults and only prints a warning.
 pub(super) fn takes_effect(own: Option<&Path>, env: &Env, name: &str, overlaid: &Overlaid) -> Result<(), CliError> {
     let base = match own {
         Some(path) => EdgeConfig::load(Some(path), env).map_err(CliError::usage)?.0,
         None => EdgeConfig::default(),
     };
-    // The gateway's own part is not the document's, and without its file not known.
+    // A document cannot set `[node]` or `[downlink]`, so exclude them from the comparison.
     let new = EdgeConfig { node: base.node.clone(), downlink: base.downlink.clone(), ..overlaid.config.clone() };
     let keys = Changes::between(&base, &new).at_restart.join("; ");
     match (keys.is_empty(), own) {
         (true, _) => Ok(()),
         (false, Some(_)) => Err(CliError::usage(format!(
-            "{name}: this gateway refuses it: these cannot take effect without a restart, so they cannot be tried: {keys}"
+            "{name}: this gateway would reject the document, because these changes need a restart and cannot go on \
+             trial: {keys}"
         ))),
         (false, None) => {
-            eprintln!("warning: a gateway refuses this if its own file says otherwise, for it needs a restart: {keys}");
+            eprintln!("warning: these settings need a restart, so a gateway rejects the document unless its local \
+                 configuration matches: {keys}");
             Ok(())
         }
     }
 }
 
-/// Every reason of every policy.
+/// Evaluates all `--policy` files, and fails with every reason for denial.
 #[cfg(feature = "cloud")]
 fn policies(args: &Args, name: &str, overlaid: &Overlaid) -> Result<(), CliError> {
     use tidegate_cloud::policy::{POLICY_BYTES_MAX, Policy};
@@ -90,20 +93,20 @@ fn policies(args: &Args, name: &str, overlaid: &Overlaid) -> Result<(), CliError
     for path in &args.policy {
         let text = super::read(path, POLICY_BYTES_MAX)?;
         let rego = path.display().to_string();
-        let text = std::str::from_utf8(&text).map_err(|_| CliError::usage(format!("{rego}: is not UTF-8")))?;
+        let text = std::str::from_utf8(&text).map_err(|_| CliError::usage(format!("the policy {rego} is not valid UTF-8")))?;
         let reasons = Policy::read(&rego, text).and_then(|policy| policy.reasons(overlaid)).map_err(CliError::usage)?;
         denied.extend(reasons.into_iter().map(|reason| format!("{name}: denied by {rego}: {reason}")));
     }
     if denied.is_empty() { Ok(()) } else { Err(CliError::usage(denied.join("\n"))) }
 }
 
-/// Every error, and how many there are.
+/// Builds an error that lists all problems, followed by their count.
 pub(super) fn refusal(name: &str, errors: &ConfigErrors) -> CliError {
     let count = errors.problems().len();
     CliError::usage(format!("{errors}\n{name}: {count} error{}", if count == 1 { "" } else { "s" }))
 }
 
-/// That it is in order, and what it sets.
+/// Formats the output for a valid document: its version, its expiry and the keys that it sets.
 pub(super) fn summary(name: &str, overlaid: &Overlaid) -> String {
     let mut out = format!("{name}: ok (document, {}", diff::version(&overlaid.header));
     if let Some(expires) = overlaid.header.expires {

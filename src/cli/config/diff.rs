@@ -1,4 +1,4 @@
-//! `tidegate config diff`: what differs, key by key.
+//! `tidegate config diff`: compares documents key by key.
 
 use std::path::{Path, PathBuf};
 
@@ -9,22 +9,21 @@ use tidegate_config::overlay::{Overlaid, Pushed, check_alone};
 use tidegate_config::{EdgeConfig, Env, diff};
 
 pub(super) const AFTER: &str = "\
-  tidegate config diff old.toml new.toml                      what differs between them
-  tidegate config diff new.toml --config edge.toml            what it changes on a gateway
-  tidegate config diff old.toml new.toml --config edge.toml   what changes there between them
+  tidegate config diff old.toml new.toml                      compares two documents
+  tidegate config diff new.toml --config edge.toml            shows what changes on a gateway
+  tidegate config diff old.toml new.toml --config edge.toml   compares both as applied there
 
-Values are compared by what they mean: 8388608 is \"8MiB\". Secrets are not shown. Files may be signed; signatures are not \
-looked at here, but by \"tidegate config verify\".
+Values are compared by meaning, so 8388608 equals \"8MiB\". Secrets are not shown. Files may be signed, but signatures are
+not checked; use \"tidegate config verify\" for that.
 
-Exit codes: 0 whether there is a difference or not, 64 for a file with mistakes.";
+Exit codes: 0 success, whether or not there are differences; 64 a file is invalid.";
 
-/// What to compare.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// One document with --config, or two
+    /// Two documents, or one document together with --config
     #[arg(required = true, num_args = 1..=2, value_name = "DOCUMENT")]
     files: Vec<PathBuf>,
-    /// The gateway's own file
+    /// Local configuration of the gateway to apply the documents to
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -39,7 +38,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             let (own, _) = EdgeConfig::load(Some(config), &env).map_err(CliError::usage)?;
             diff::configurations(&own, &read(new)?.config)
         }
-        _ => return Err(CliError::usage("name two documents, or one and the gateway's own file with --config")),
+        _ => return Err(CliError::usage("pass two documents, or one document and the gateway's local configuration with --config")),
     };
     if changes.is_empty() {
         return Ok("no difference\n".to_owned());

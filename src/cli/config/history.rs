@@ -1,4 +1,4 @@
-//! `tidegate config history`: who changed what and when.
+//! `tidegate config history`: shows who changed which configuration, and when.
 
 use serde_json::Value;
 
@@ -7,20 +7,20 @@ use super::CliError;
 
 pub(super) const AFTER: &str = "\
   tidegate config history
-  tidegate config history --node press-7        with what became of each assignment
+  tidegate config history --node press-7        includes the outcome of each assignment
 
-Names with \"(unverified)\" are what the client said; with control.operators_file in cloud.toml the cloud knows who it was.";
+Names marked \"(unverified)\" were supplied by the client; set control.operators_file in cloud.toml to authenticate
+operators.";
 
-/// Whose history, and how much of it.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// Only what concerns this gateway
+    /// Show only the entries that affect this gateway
     #[arg(long)]
     node: Option<String>,
-    /// Most lines
+    /// Maximum number of entries to show
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
-    /// Print JSON, as the cloud answers
+    /// Print the cloud's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -36,7 +36,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let word = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
     let lines = answer["lines"].as_array().cloned().unwrap_or_default();
     if lines.is_empty() {
-        return Ok("nothing was ordered or decided yet\n".to_owned());
+        return Ok("the history is empty\n".to_owned());
     }
     let row = |line: &Value| {
         let mut what = word(line, "what");
@@ -51,17 +51,17 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         if line["document"].is_object() {
             what += &format!(" {}", named(&line["document"]));
         }
-        let why = match line["void"].as_str() {
-            Some(void) => format!("(changed nothing: {void})"),
+        let why = match line["rejected"].as_str() {
+            Some(void) => format!("(no effect: {void})"),
             None => word(line, "reason"),
         };
         vec![word(line, "at"), word(line, "by"), word(line, "rollout"), what, why]
     };
-    let mut out = table(&["WHEN", "WHO", "ROLL-OUT", "WHAT", "WHY"], &lines.iter().map(row).collect::<Vec<_>>());
+    let mut out = table(&["WHEN", "WHO", "ROLLOUT", "WHAT", "WHY"], &lines.iter().map(row).collect::<Vec<_>>());
     let assignments = answer["assignments"].as_array().cloned().unwrap_or_default();
     if !assignments.is_empty() {
         let row = |change: &Value| {
-            let outcome = change["outcome"].as_str().unwrap_or("not yet").to_owned();
+            let outcome = change["outcome"].as_str().unwrap_or("pending").to_owned();
             let number = change["number"].to_string();
             vec![
                 word(change, "at"),
@@ -73,7 +73,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             ]
         };
         out.push('\n');
-        let head = ["ASSIGNED", "NUMBER", "DOCUMENT", "ROLL-OUT", "OUTCOME", "REASON"];
+        let head = ["ASSIGNED", "NUMBER", "DOCUMENT", "ROLLOUT", "OUTCOME", "REASON"];
         out += &table(&head, &assignments.iter().map(row).collect::<Vec<_>>());
     }
     Ok(out)

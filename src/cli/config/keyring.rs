@@ -1,4 +1,5 @@
-//! `tidegate config keyring`: which keys gateways trust besides those of their files.
+//! `tidegate config keyring`: creates a signed list of keys that gateways trust in addition to their locally configured
+//! keys.
 
 use std::path::PathBuf;
 
@@ -11,62 +12,63 @@ use tidegate_fleet::artefact::assignment::NUMBER_MAX;
 use tidegate_fleet::artefact::{KeyId, Keyring, PublicKey, Trust};
 
 pub(super) const AFTER: &str = "\
-A keyring is the full list, not a change: the newest replaces the one before, and a key that it no longer names is no \
-longer trusted, unless a gateway's own file has it. Root keys stand in gateways' files alone; a keyring can revoke one \
-root key if another has signed it.
+A keyring is a complete list, not a change. The newest keyring replaces the previous one, and a key that it omits is no
+longer trusted unless a gateway's local configuration lists it. Root keys are set only in the local configuration; a
+keyring signed by one root key can revoke another.
 
-Anna's key was stolen, Ben's takes its place:
-  tidegate config keyring --version 2 --artefact-key tidegate-pub-ed25519:… \\
+To replace Anna's stolen key with Ben's:
+  tidegate config keyring --version 2 --artifact-key tidegate-pub-ed25519:… \\
       --revoke 0123456789abcdef --key root.key --out keyring.signed
   tidegate config verify keyring.signed --config edge.toml
 
-The cloud's key is replaced by another one. What lies in gateways' inboxes is signed by the old key until the cloud has the new
-one, so the old one goes last:
+To rotate the cloud's key, revoke the old one last, because it signs the messages in gateways' inboxes until the cloud
+has the new one:
   tidegate keys signing controller-2.key --role controller
   tidegate config keyring --version 3 --controller-key tidegate-pub-ed25519:… \\
       --key root.key --out keyring.signed --push
-  control.controller_key in cloud.toml names the new file, and every cloud process is started again
+  (set control.controller_key in cloud.toml to the new file, and restart every cloud process)
   tidegate config keyring --version 4 --controller-key tidegate-pub-ed25519:… \\
       --revoke 89abcdef01234567 --key root.key --out keyring.signed --push
 
-If the keyring before names the old key, so must the first of these. The cloud refuses one that takes away the key that it has.
+If the previous keyring lists the old key, the first of these two must list it too. The cloud rejects a keyring that
+removes the key that it currently uses.
 
-The cloud's key was stolen. Whoever had it may have used up the numbers of assignments: gateways then refuse what follows as
-older, also from a new key. A higher epoch leaves all numbers before it behind; it needs a root key, which the cloud has not:
+If the cloud's key was stolen, the thief may have exhausted the assignment numbers. Gateways then reject all later
+assignments as outdated, even those signed by a new key. A higher epoch invalidates all earlier numbers. It requires a
+root key, which the cloud does not have:
   tidegate keys signing controller-2.key --role controller
   tidegate config keyring --version 3 --epoch 1 --controller-key tidegate-pub-ed25519:… \\
       --revoke 89abcdef01234567 --key root.key --out keyring.signed --push
 
-Then set control.controller_key in cloud.toml to the new file and start the cloud again. Gateways take the keyring and what is
-assigned to them, without a visit. From then on every keyring says --epoch 1 or more: a lower one is refused. Gateways of a
-version that knows no epochs refuse a keyring with one: update these first.";
+Then set control.controller_key in cloud.toml to the new file and restart the cloud. Gateways receive the keyring and
+their assignments remotely. Every later keyring needs --epoch 1 or higher; a lower epoch is rejected. Gateways whose
+version does not support epochs reject such a keyring, so upgrade them first.";
 
-/// What is in it, and who signs it.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// Version of the keyring; must be higher than that of the one before
+    /// Version of the keyring; must be higher than the previous version
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: u64,
-    /// Epoch of assignments, at least that of the keyring before; one more when somebody had a controller key, or the cloud
-    /// has lost its count
+    /// Epoch of assignments, no lower than in the previous keyring; increase it if a controller key was compromised or
+    /// the cloud lost its assignment counter
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=NUMBER_MAX))]
     epoch: u64,
-    /// Public key that signs documents; may be given several times
+    /// Public key that may sign documents; can be repeated
     #[arg(long, value_name = "PUBLIC KEY")]
-    artefact_key: Vec<String>,
-    /// Public key that signs assignments; may be given several times
+    artifact_key: Vec<String>,
+    /// Public key that may sign assignments; can be repeated
     #[arg(long, value_name = "PUBLIC KEY")]
     controller_key: Vec<String>,
-    /// Id of a key that is no longer trusted; may be given several times
+    /// ID of a key to revoke; can be repeated
     #[arg(long, value_name = "KEY ID")]
     revoke: Vec<String>,
-    /// File with the secret key of a root
+    /// File with the secret root key that signs the keyring
     #[arg(short, long, value_name = "FILE")]
     key: PathBuf,
-    /// File to write, instead of standard output
+    /// Output file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Give it to the cloud, which sends it to every gateway that has an assignment
+    /// Upload the keyring to the cloud, which sends it to every gateway that has an assignment
     #[arg(long)]
     push: bool,
     #[command(flatten)]
@@ -84,18 +86,19 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         version: args.version,
         epoch: args.epoch,
         issued_at: Timestamp::from_unix_ms(Clock::system().unix_ms() / 1000 * 1000),
-        artefact_keys: keys("--artefact-key", &args.artefact_key)?,
+        artefact_keys: keys("--artifact-key", &args.artifact_key)?,
         controller_keys: keys("--controller-key", &args.controller_key)?,
         revoked: revoked.map_err(|e| CliError::usage(format!("--revoke: {e}")))?,
     };
     let envelope = keyring.to_envelope().signed_by(&key);
-    // By the rules of a gateway that trusts this root: too many keys, or the root's own id among the revoked.
+    // Apply the checks of a gateway that trusts this root key, to catch too many keys or a root key that revokes
+    // itself.
     Trust::of_root(key.public()).with_keyring(envelope.clone()).map_err(CliError::usage)?;
     let text = envelope.encode();
     let said = deliver(&text, args.out.as_deref(), &format!("signed by {}", key.public().id()))?;
     if args.push {
         super::push::warnings(&args.at.client()?.post("/v1/keyrings", &text)?);
-        eprintln!("the cloud has keyring {}, epoch {}", args.version, args.epoch);
+        eprintln!("uploaded keyring {}, epoch {}", args.version, args.epoch);
     }
     Ok(said)
 }

@@ -1,4 +1,4 @@
-//! `tidegate config push`: a document to gateways, from the draft to the last wave.
+//! `tidegate config push`: signs a document, uploads it to the cloud, and starts its rollout.
 
 use std::path::PathBuf;
 
@@ -16,42 +16,41 @@ use tidegate_fleet::artefact::Digest;
 use tidegate_fleet::plan::{ALL_PPM, OnFailure, Plan, Ppm, Wave};
 
 pub(super) const AFTER: &str = "\
-The document is checked, signed on this machine, checked again by the cloud with its policy, and stored there. Then a
-roll-out brings it to the gateways that are named: each tries it, keeps it when it can still reach Pulsar with it, and goes
-back by itself when it cannot.
+The document is validated and signed on this machine. The cloud validates it again, applies its policy, and stores it.
+A rollout then delivers it to the selected gateways. Each gateway runs it on trial, commits it if Pulsar is still
+reachable, and otherwise reverts on its own.
 
   tidegate config push press.toml --sign anna.key --node press-7 --wait
   tidegate config push press.toml --sign anna.key --group plant-7 --reason \"larger batches\"
-  tidegate config push press.toml --sign anna.key --all --waves 1%,10%,100% --soak 1h --approve
-  tidegate config push press.signed --all         signed before, with \"tidegate config sign\"
+  tidegate config push press.toml --sign anna.key --all --waves 1%,10%,100% --require-approval
+  tidegate config push press.signed --all         already signed with \"tidegate config sign\"
 
-Gateways that are named get it at once; a group, or all, in waves of 1 %, 10 %, 50 % and 100 % that soak for ten minutes
-each. A roll-out past its limits (more than 5 % failed) is aborted: every gateway that had got the document is put back, also
-those that run it well; \"--failures-share 100%\" lets the good ones keep it. Gateways of the group that turn up later get it
-as well.
+With --node, the gateways receive the document immediately. With --group or --all, they receive it in waves of 1%, 10%,
+50% and 100% that soak for ten minutes each. If more than 5% fail, the rollout is aborted and every gateway that
+received the document is reverted, including healthy ones; \"--failures-share 100%\" lets those keep it. Gateways that
+join the group later receive it too.
 
-Without --version, and without one in the document, it gets the next one after the highest that the cloud knows.
+If neither --version nor the document sets a version, it gets the cloud's highest version plus one.
 
-A gateway is in one roll-out at a time. If one that is named is in another, the push is refused, unless it is to be passed over
-(--skip-busy); those of a group, or of all, are passed over with a warning.
+A gateway can be in only one rollout at a time. If a gateway given with --node is in another rollout, the push is
+rejected unless you pass --skip-busy. With --group or --all, busy gateways are skipped with a warning.
 
-Exit codes: 0 stored and begun, with --wait: every gateway that it is for runs it; 1 with --wait: it failed and was taken back,
-or is paused; 2 with --wait: it is over and stands, and some of its gateways were passed over, failed, are away or have not
-answered (they are named); 64 refused, with the reasons; 75 the cloud cannot be reached (the same command again goes on with
-the same --id), or --timeout has passed; 130 Ctrl-C while it waited: the roll-out goes on.";
+Exit codes: 0 stored and started (with --wait: all target gateways run it); 1 with --wait: it failed and was reverted,
+or is paused; 2 with --wait: it completed, but the listed gateways were skipped, failed, are offline or have not
+reported; 64 rejected; 75 the cloud is unreachable (repeat the command with the same --id to continue), or --timeout
+expired; 130 interrupted by Ctrl-C (the rollout continues).";
 
-/// What to push, and to whom.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// The document, as TOML, or signed
+    /// Document to push, as plain TOML or signed
     file: PathBuf,
-    /// File with the secret key that signs it
+    /// File with the secret key to sign the document with
     #[arg(long, value_name = "FILE")]
     sign: Option<PathBuf>,
-    /// Version of the document
+    /// Version of the document [default: the one in the document, or else the next one]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: Option<u64>,
-    /// When gateways no longer take it: a time (2027-01-31T12:00:00Z) or how long from now (90d)
+    /// Time after which gateways reject the document: absolute (2027-01-31T12:00:00Z) or relative (90d)
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
     #[command(flatten)]
@@ -62,49 +61,49 @@ pub struct Args {
     at: CloudArgs,
 }
 
-/// Which gateways.
+/// Options that select the target gateways.
 #[derive(clap::Args, Clone, Debug)]
 #[command(group(ArgGroup::new("gateways").required(true).multiple(true).args(["node", "group", "all"])))]
 pub struct To {
-    /// A gateway (node.id); may be given several times
+    /// Target this gateway (node.id); can be repeated
     #[arg(long, value_name = "NODE")]
     pub node: Vec<String>,
-    /// The gateways of this group (node.groups); may be given several times
+    /// Target the gateways in this group (node.groups); can be repeated
     #[arg(long, value_name = "GROUP")]
     pub group: Vec<String>,
-    /// All gateways
+    /// Target all gateways
     #[arg(long, conflicts_with_all = ["node", "group"])]
     pub all: bool,
 }
 
-/// How it goes.
+/// Options for a rollout's waves and failure limits.
 #[derive(clap::Args, Clone, Debug)]
 pub struct How {
-    /// Shares of the gateways, one after the other, such as 1%,10%,50%,100%
+    /// Cumulative share of the gateways in each wave, such as 1%,10%,50%,100%
     #[arg(long, value_name = "SHARES")]
     waves: Option<String>,
-    /// How long a wave must hold before the next one, such as 10min
+    /// Time that a wave must stay healthy before the next one starts, such as 10min
     #[arg(long, value_name = "TIME")]
     soak: Option<String>,
-    /// Every wave after the first needs "tidegate rollout approve"
+    /// Require `tidegate rollout approve` before every wave after the first
     #[arg(long)]
-    approve: bool,
-    /// Most gateways that may fail
+    require_approval: bool,
+    /// Maximum number of gateways that may fail
     #[arg(long, value_name = "N", default_value_t = Plan::default().failures_max)]
     failures_max: u32,
-    /// Most gateways that may fail, as a share of those that have got it
+    /// Maximum share of failures among the gateways that received the rollout
     #[arg(long, value_name = "SHARE", default_value = "5%")]
     failures_share: String,
-    /// What happens past either
-    #[arg(long, value_name = "WHAT", value_enum, default_value_t = Past::Abort)]
+    /// Action when either failure limit is exceeded
+    #[arg(long, value_name = "ACTION", value_enum, default_value_t = Past::Abort)]
     on_failure: Past,
-    /// Why, for those who look at the history
+    /// Reason to record in the history
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
-    /// Name of the roll-out; the same again is the same roll-out
+    /// ID of the rollout; repeating the command with the same ID does not start a second rollout
     #[arg(long)]
     id: Option<String>,
-    /// Pass over named gateways that are in another roll-out
+    /// Skip gateways given with --node that are in another rollout
     #[arg(long)]
     skip_busy: bool,
     #[command(flatten)]
@@ -113,14 +112,14 @@ pub struct How {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Past {
-    /// Put every gateway back
+    /// Abort the rollout and revert every gateway
     Abort,
-    /// Go no further until somebody decides
+    /// Pause the rollout until an operator resumes or aborts it
     Pause,
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    // What can be wrong here is said before anything is asked of anybody.
+    // Validate the options before contacting the cloud.
     let plan = args.how.plan(!args.to.group.is_empty() || args.to.all)?;
     let cloud = args.at.client()?;
     let envelope = envelope(args, &cloud)?;
@@ -135,11 +134,11 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     if !how.wait.wait {
         return Ok(described(&begun));
     }
-    eprintln!("roll-out {id}");
+    eprintln!("rollout {id}");
     wait(&cloud, &[id], &args.to.node, how.wait.timeout)
 }
 
-/// A roll-out that is to be made and started.
+/// A request to create and start the rollout of a document.
 pub(super) struct Order<'o> {
     pub id: &'o str,
     pub document: &'o Value,
@@ -150,7 +149,7 @@ pub(super) struct Order<'o> {
 }
 
 impl Order<'_> {
-    /// Gives it; the roll-out as it was then.
+    /// Sends the request and returns the rollout's initial state.
     pub(super) fn give(&self, cloud: &Cloud) -> Result<Value, CliError> {
         let order = json!({
             "id": self.id,
@@ -168,12 +167,12 @@ impl Order<'_> {
     }
 }
 
-/// Gives an order for roll-out `id`; the roll-out as it was then.
+/// Posts the request that creates rollout `id`, and returns the rollout's initial state.
 pub(crate) fn give(cloud: &Cloud, path: &str, id: &str, order: &Value) -> Result<Value, CliError> {
     let answer = cloud.post(path, &order.to_string()).map_err(|mut e| {
-        // A lost answer: the order may have been taken.
+        // The response may have been lost after the cloud accepted the request.
         if e.code == super::super::EXIT_TEMPORARY {
-            e.message += &format!("\nlook with: tidegate rollout show {id}; the same with --id {id} goes on");
+            e.message += &format!("\ncheck with `tidegate rollout show {id}`, or repeat the command with --id {id} to continue");
         }
         e
     })?;
@@ -187,7 +186,7 @@ pub(crate) fn warnings(answer: &Value) {
     }
 }
 
-/// The signed document, as JSON.
+/// Returns the signed document as JSON, signing it first if `--sign` is given.
 fn envelope(args: &Args, cloud: &Cloud) -> Result<String, CliError> {
     let mut version = args.version;
     let is_text = matches!(super::Given::read(&args.file)?, super::Given::Text(_));
@@ -198,7 +197,7 @@ fn envelope(args: &Args, cloud: &Cloud) -> Result<String, CliError> {
     let Some(key) = &args.sign else {
         let name = args.file.display();
         return Err(CliError::usage(format!(
-            "{name}: is not signed: name the key with --sign FILE (\"tidegate keys signing\" makes one)"
+            "{name} is not signed; pass a key with --sign FILE (`tidegate keys signing` creates one)"
         )));
     };
     let key = secret_key(key)?;
@@ -213,7 +212,8 @@ fn envelope(args: &Args, cloud: &Cloud) -> Result<String, CliError> {
     Ok(sign::envelope(&args.file, version, args.expires.as_deref())?.signed_by(&key).encode())
 }
 
-/// The version after the highest; the highest itself for the same text again, so that a push that broke off goes on.
+/// Returns the cloud's highest version plus one. Reuses the highest version if the text is identical, so that an
+/// interrupted push can resume.
 fn next_version(args: &Args, cloud: &Cloud) -> Result<u64, CliError> {
     let known = cloud.get("/v1/documents?limit=1")?;
     let highest = known["version_max"].as_u64().unwrap_or(0);
@@ -227,7 +227,7 @@ fn next_version(args: &Args, cloud: &Cloud) -> Result<u64, CliError> {
 }
 
 impl How {
-    /// Waves and thresholds; `many`: it is for more than those that were named.
+    /// Builds the waves and failure limits. `many` is `true` if the rollout targets a group or all gateways.
     pub(crate) fn plan(&self, many: bool) -> Result<Plan, CliError> {
         let mut plan = Plan::default();
         let soak_ms = match &self.soak {
@@ -243,12 +243,12 @@ impl How {
             None if many => plan.waves.iter().map(|wave| wave.share_ppm).collect(),
             None => vec![ALL_PPM],
         };
-        let wave = |(i, share_ppm)| Wave { share_ppm, soak_ms, approval: self.approve && i > 0 };
+        let wave = |(i, share_ppm)| Wave { share_ppm, soak_ms, approval: self.require_approval && i > 0 };
         plan.waves = shares.into_iter().enumerate().map(wave).collect();
         plan.wait_for_all = !many;
         plan.failures_max = self.failures_max;
         plan.failures_share_max_ppm = share("--failures-share", &self.failures_share)?;
-        // Whoever lets a fifth of them fail does not want to wait for nine in ten either.
+        // Lower the required success share to match: allowing 20% failures conflicts with waiting for 90% successes.
         plan.successes_share_min_ppm = plan.successes_share_min_ppm.min(ALL_PPM - plan.failures_share_max_ppm);
         plan.on_failure = match self.on_failure {
             Past::Abort => OnFailure::Abort,
@@ -258,30 +258,28 @@ impl How {
         Ok(plan)
     }
 
-    /// The name that was given.
+    /// Returns the rollout ID given with `--id`.
     pub(crate) fn id(&self) -> Option<&str> {
         self.id.as_deref()
     }
 
-    /// Why.
     pub(crate) fn reason(&self) -> &str {
         &self.reason
     }
 
-    /// Whether named gateways that are in another roll-out are passed over.
     pub(crate) fn skips_busy(&self) -> bool {
         self.skip_busy
     }
 }
 
-/// A share such as `2.5%`.
+/// Parses a percentage such as `2.5%` into parts per million.
 pub(crate) fn share(option: &str, text: &str) -> Result<Ppm, CliError> {
     let number = text.trim().strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
     let number = number.filter(|percent| (0.0..=100.0).contains(percent));
     let ppm = number.map(|percent| (percent * f64::from(ALL_PPM / 100)).round());
-    // Within 0 and 1,000,000 by the line above.
+    // The range check above keeps the value between 0 and 1,000,000.
     ppm.map(|ppm| ppm as Ppm).ok_or_else(|| {
-        CliError::usage(format!("{option}: {:?} is no share; write one such as 10% or 0.5%", text.trim()))
+        CliError::usage(format!("{option}: {:?} is not a valid percentage; use a value such as 10% or 0.5%", text.trim()))
     })
 }
 
@@ -311,14 +309,14 @@ mod tests {
         assert_eq!(of(plan(&["--node", "a", "--node", "b"]).unwrap()), [(ALL_PPM, 0, false)]);
         assert_eq!(plan(&["--all"]).unwrap(), Plan::default());
         assert_eq!(
-            of(plan(&["--group", "g", "--waves", "0.5%, 100%", "--soak", "1h", "--approve"]).unwrap()),
+            of(plan(&["--group", "g", "--waves", "0.5%, 100%", "--soak", "1h", "--require-approval"]).unwrap()),
             [(5_000, 3_600_000, false), (ALL_PPM, 3_600_000, true)]
         );
         let all_may_fail = plan(&["--all", "--failures-share", "100%", "--on-failure", "pause"]).unwrap();
         assert_eq!((all_may_fail.failures_share_max_ppm, all_may_fail.on_failure), (ALL_PPM, OnFailure::Pause));
     }
 
-    /// Whether a roll-out of this plan goes on when so many of its ten gateways have failed, all in one wave.
+    /// Returns whether a rollout of `plan` continues after `failed` of its ten gateways fail in one wave.
     fn goes_on(plan: Plan, failed: usize) -> bool {
         let mut state = Rollouts::default();
         let order = |state: &mut Rollouts, what: What| {
@@ -352,10 +350,10 @@ mod tests {
     #[test]
     fn what_cannot_be_meant_is_said() {
         for (args, words) in [
-            (&["--all", "--waves", "10"][..], "\"10\" is no share"),
-            (&["--all", "--waves", "10%"], "last wave must be all"),
+            (&["--all", "--waves", "10"][..], "\"10\" is not a valid percentage"),
+            (&["--all", "--waves", "10%"], "last wave must cover all"),
             (&["--all", "--waves", "50%,10%,100%"], "must be larger"),
-            (&["--all", "--waves", "101%"], "is no share"),
+            (&["--all", "--waves", "101%"], "is not a valid percentage"),
             (&["--all", "--soak", "soon"], "--soak"),
             (&[], "--node"),
             (&["--all", "--node", "a"], "cannot be used with"),

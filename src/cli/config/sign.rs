@@ -1,4 +1,4 @@
-//! `tidegate config sign`: a document in its envelope.
+//! `tidegate config sign`: validates a document and wraps it in a signed envelope.
 
 use std::path::{Path, PathBuf};
 
@@ -11,31 +11,30 @@ use tidegate_config::units::parse_duration;
 use tidegate_fleet::artefact::{Envelope, Kind, SecretKey};
 
 pub(super) const AFTER: &str = "\
-The document is checked first; one with mistakes is not signed. What --version and --expires say is put at its end as \
-[document], which is signed with it; a document that has that already is signed as it is.
+The document is validated first and is not signed if it has errors. --version and --expires are appended as a [document]
+section, which the signature covers. A document that already has this section is signed unchanged.
 
-A file that is signed already gets one more signature: then either key can be revoked and the file still holds.
+Signing an already signed file adds a signature, so the file stays valid if either key is revoked.
 
   tidegate config sign press.toml --key anna.key --version 12 --expires 90d --out press.signed
   tidegate config verify press.signed --config edge.toml
 
-The envelope is DSSE (github.com/secure-systems-lab/dsse) with Ed25519, so other tools can make and check it.";
+The envelope is DSSE (github.com/secure-systems-lab/dsse) with Ed25519, so other tools can create and verify it.";
 
-/// What to sign, and with what.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// The document: TOML, or signed already
+    /// Document to sign, as plain TOML or already signed
     file: PathBuf,
-    /// File with the secret key
+    /// File with the secret key to sign with
     #[arg(short, long, value_name = "FILE")]
     key: PathBuf,
-    /// Version of the document; must be higher than that of the one before
+    /// Version of the document; must be higher than the previous version
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: Option<u64>,
-    /// When gateways no longer take it: a time (2027-01-31T12:00:00Z) or how long from now (90d)
+    /// Time after which gateways reject the document: absolute (2027-01-31T12:00:00Z) or relative (90d)
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
-    /// File to write, instead of standard output
+    /// Output file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -46,18 +45,18 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     finish(envelope, &key, args)
 }
 
-/// The document in `file`, checked, as it is to be signed (once more).
+/// Validates the document in `file` and returns an envelope that is ready for a first or an additional signature.
 pub(super) fn envelope(file: &Path, version: Option<u64>, expires: Option<&str>) -> Result<Envelope, CliError> {
     let name = file.display().to_string();
     match Given::read(file)? {
         Given::Signed(_) if version.is_some() || expires.is_some() => Err(CliError::usage(format!(
-            "{name}: is signed already, so its version and expiry cannot change; sign the document itself"
+            "{name} is already signed, so its version and expiry cannot change; sign the original TOML file instead"
         ))),
         Given::Signed(envelope) => {
             let text = std::str::from_utf8(envelope.unverified_payload())
                 .map_err(|_| CliError::usage(format!("{name}: the signed document is not UTF-8")))?;
             if envelope.kind() != Some(Kind::Config) {
-                return Err(CliError::usage(format!("{name}: is not a configuration document")));
+                return Err(CliError::usage(format!("{name} is not a configuration document")));
             }
             check_alone(Pushed { name: &name, text }).map_err(|errors| refusal(&name, &errors))?;
             Ok(envelope)
@@ -71,7 +70,7 @@ pub(super) fn envelope(file: &Path, version: Option<u64>, expires: Option<&str>)
     }
 }
 
-/// The document with its `[document]`.
+/// Appends a `[document]` section with the version and expiry, or checks that the existing section matches them.
 fn with_header(
     (version, expires): (Option<u64>, Option<&str>),
     name: &str,
@@ -81,14 +80,14 @@ fn with_header(
     let expires = expires.map(time).transpose()?;
     let clash = |what: &str, given: String| {
         CliError::usage(format!(
-            "{name}: its [document] says another {what} than {given}; change it there, or leave that out"
+            "{name}: the {what} in [document] differs from {given}; change the file, or omit the option"
         ))
     };
     let has_header = header.version.is_some() || header.expires.is_some();
     if has_header {
         if let (None, Some(version)) = (header.version, version) {
             return Err(CliError::usage(format!(
-                "{name}: its [document] has no version; write version = {version} there, and leave out --version"
+                "{name}: [document] has no version; add version = {version} to it, and omit --version"
             )));
         }
         if let Some(given) = version.filter(|given| Some(*given) != header.version) {
@@ -98,7 +97,7 @@ fn with_header(
             return Err(clash("expiry", format!("--expires {given}")));
         }
     } else if let Some(version) = version {
-        // At the end: lines keep their numbers, and what follows a [[lane]] is no part of it.
+        // Append at the end: line numbers stay the same, and no existing key ends up in the new section.
         text.push_str(if text.is_empty() || text.ends_with('\n') { "" } else { "\n" });
         text.push_str(&format!("\n[document]\nversion = {version}\n"));
         if let Some(expires) = expires {
@@ -107,21 +106,21 @@ fn with_header(
     }
     if version.or(header.version).is_none() {
         return Err(CliError::usage(format!(
-            "{name}: has no version; give --version, or write [document] version = 1 into it"
+            "{name} has no version; pass --version, or add [document] version = 1 to the file"
         )));
     }
     Ok(text)
 }
 
-/// A time, or how long from now.
+/// Parses `--expires`: a timestamp, or a duration from now.
 pub(super) fn time(text: &str) -> Result<Timestamp, CliError> {
     if let Ok(time) = Timestamp::parse(text) {
         return Ok(time);
     }
     let from_now = parse_duration(text).map_err(|e| {
-        CliError::usage(format!("--expires: {e}; or write a time with its offset such as 2027-01-31T12:00:00Z"))
+        CliError::usage(format!("--expires: {e}; alternatively, use a timestamp with an offset, such as 2027-01-31T12:00:00Z"))
     })?;
-    // Whole seconds: people read it.
+    // Round to whole seconds for readability.
     let seconds =
         i64::try_from(from_now.as_secs()).unwrap_or(i64::MAX).saturating_add(Clock::system().unix_ms() / 1000);
     Ok(Timestamp::from_unix_ms(seconds.saturating_mul(1000)))
@@ -129,7 +128,7 @@ pub(super) fn time(text: &str) -> Result<Timestamp, CliError> {
 
 fn finish(envelope: Envelope, key: &SecretKey, args: &Args) -> Result<String, CliError> {
     let signed = envelope.signed_by(key);
-    // A gateway must be able to read it: too many signatures would be noticed only there.
+    // Decode the envelope as a gateway would, to catch too many signatures now.
     let json = signed.encode();
     Envelope::decode(json.as_bytes()).map_err(|e| CliError::usage(format!("{}: {e}", args.file.display())))?;
     deliver(&json, args.out.as_deref(), &format!("signed by {}", key.public().id()))

@@ -1,4 +1,4 @@
-//! `tidegate config verify`: a signed file, judged as a gateway judges it.
+//! `tidegate config verify`: verifies a signed file with the same checks as a gateway.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -14,23 +14,23 @@ use tidegate_fleet::artefact::counter::judge_document;
 use tidegate_fleet::artefact::{Assignment, Command, Envelope, Kind, Refusal, Trust};
 
 pub(super) const AFTER: &str = "\
-Checks the signature against the keys in the gateway's file ([downlink]) and, if one is named, a keyring; that it is not \
-expired; and a document by the rules of that gateway. It does not know what the gateway has taken before.
+Verifies the signature against the keys in the gateway's local configuration ([downlink]) and in --keyring, checks the
+expiry, and validates a document as that gateway would. It does not know which versions the gateway has already
+accepted.
 
   tidegate config verify press.signed --config edge.toml
   tidegate config verify press.signed --config edge.toml --keyring keyring.signed
 
-Exit codes: 0 the gateway would take it, 64 it would not.";
+Exit codes: 0 the gateway would accept the file; 64 it would reject it.";
 
-/// What to check, and by whose file.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// The signed document, keyring or assignment
+    /// Signed document, keyring or assignment to verify
     file: PathBuf,
-    /// The gateway's own file
+    /// Local configuration of the gateway, which lists the trusted keys
     #[arg(short, long, value_name = "FILE")]
     config: PathBuf,
-    /// A signed keyring that the gateway has
+    /// Signed keyring that the gateway already has
     #[arg(long, value_name = "FILE")]
     keyring: Option<PathBuf>,
 }
@@ -39,7 +39,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let env = service_env(Some(&args.config));
     let (own, _) = EdgeConfig::load(Some(&args.config), &env).map_err(CliError::usage)?;
     let mut trust =
-        Trust::new(&own.downlink).map_err(|e| CliError::usage(format!("{}: downlink: {e}", args.config.display())))?;
+        Trust::new(&own.downlink).map_err(|e| CliError::usage(format!("{}: invalid [downlink] section: {e}", args.config.display())))?;
     if let Some(path) = &args.keyring {
         trust = trust.with_keyring(envelope(path)?).map_err(|refusal| refused(path, &refusal))?;
     }
@@ -49,7 +49,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         Some(Kind::Config) => return document(args, &env, envelope, &trust, now),
         Some(Kind::Keyring) => keyring(envelope, &trust),
         Some(Kind::Command) => command(envelope, &trust, &own.node.id, now),
-        // Anything else is refused there by its type.
+        // `assignment()` rejects unknown payload types.
         Some(Kind::Assignment) | None => assignment(envelope, &trust, &own.node.id, now),
     };
     let what = judged.map_err(|refusal| refused(&args.file, &refusal))?;
@@ -61,7 +61,7 @@ fn envelope(path: &Path) -> Result<Envelope, CliError> {
         Given::Signed(envelope) => Ok(envelope),
         Given::Text(_) => {
             let name = path.display();
-            Err(CliError::usage(format!("{name}: is not signed; \"tidegate config sign\" signs it")))
+            Err(CliError::usage(format!("{name} is not signed; sign it with `tidegate config sign`")))
         }
     }
 }
@@ -93,7 +93,7 @@ fn assignment(envelope: Envelope, trust: &Trust, node: &str, now: Timestamp) -> 
     assignment.is_for(node, Some(now))?;
     let what = match assignment.document {
         Some(document) => format!("document version {}, sha256 {}", document.version, document.sha256),
-        None => "the gateway's own file alone".to_owned(),
+        None => "local configuration only".to_owned(),
     };
     Ok(format!("assignment {} of {node}: {what}", assignment.at()))
 }

@@ -1,57 +1,57 @@
-//! Edits the devices file as text, so that its owner's comments and order stay. [pure]
+//! Edits the devices file as text, which preserves its comments and order. [pure]
 //!
-//! Lines are found by their look, which could go wrong in a file written in an unusual way. So each edit is proved: the
-//! new text must read as exactly the devices that were meant, or nothing is written.
+//! Lines are located by simple pattern matching, which can fail on unusually formatted files. Every edit is therefore
+//! verified: the new text must parse to exactly the intended devices, or nothing is written.
 
 use std::collections::HashSet;
 
 use tidegate_edge::ingest::identity::devices_file::{Device, parse};
 use tidegate_edge::ingest::identity::verify;
 
-/// Why an edit is not made.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EditError {
-    /// The file is not right as it is.
-    #[error("{0}\nNothing was changed: correct that first.")]
+    /// The file was already invalid before the edit.
+    #[error("{0}\nnothing was changed; fix the devices file first")]
     Bad(String),
-    /// There is no such device.
-    #[error("there is no device {0:?}; \"tidegate devices list\" shows them")]
+    #[error("unknown device {0:?}; `tidegate devices list` shows all devices")]
     Unknown(String),
-    /// It was removed, and only its credentials are remembered.
-    #[error("the device {0:?} was removed; \"tidegate devices add {0}\" lets it in again")]
+    /// The device was removed, and its entry remains only to block its credentials.
+    #[error("the device {0:?} was removed; add it again with `tidegate devices add {0}`")]
     Removed(String),
-    /// There is one of that name.
     #[error(
-        "there is a device {0:?} already; choose another name, or give this one a new credential: tidegate devices rotate {0}"
+        "the device {0:?} already exists; choose another name, or give it a new credential with `tidegate devices \
+         rotate {0}`"
     )]
     Taken(String),
-    /// The new device or value is not right.
+    /// The new device or value is invalid.
     #[error("{0}")]
     Wrong(String),
-    /// The text is written in a way that is not understood line by line.
+    /// The entry's formatting cannot be edited line by line.
     #[error(
-        "the entry of {0:?} is written in a way that cannot be edited safely; nothing was changed: write it as [[device]] with \
-         one key a line, or edit the file by hand"
+        "cannot safely edit the entry of {0:?} because of its formatting, so nothing was changed; write it as \
+         [[device]] with one key per line, or edit the file by hand"
     )]
     Unusual(String),
 }
 
-/// Marks the entry that is left of a removed device. It has keys that earlier versions know as well; only these commands tell it
-/// from one that was disabled.
+/// Comment that marks the entry of a removed device.
+///
+/// The entry uses only keys that earlier versions understand. Only `tidegate devices` distinguishes it from a disabled
+/// device.
 const REMOVED: &str = "# removed; this entry keeps its credentials shut out";
 
-/// A devices file's text.
+/// The text of a devices file, together with the devices parsed from it.
 #[derive(Debug)]
 pub struct Text<'a> {
     file: &'a str,
     text: &'a str,
     devices: Vec<Device>,
-    /// Places in `devices` of those that were removed.
+    /// Indexes into `devices` of the removed devices.
     removed: HashSet<usize>,
 }
 
 impl<'a> Text<'a> {
-    /// `file`: its name, for messages.
+    /// Parses `text`. `file` is the file name for error messages.
     pub fn new(file: &'a str, text: &'a str) -> Result<Self, EditError> {
         let devices = parse(file, text).map_err(|e| EditError::Bad(e.to_string()))?;
         let (mut headers, mut removed) = (0, HashSet::new());
@@ -64,32 +64,30 @@ impl<'a> Text<'a> {
         Ok(Self { file, text, devices, removed })
     }
 
-    /// What it says.
     pub fn devices(&self) -> &[Device] {
         &self.devices
     }
 
-    /// The same, and whether each was removed: then only what keeps it out is left.
+    /// Returns each device with a flag that is `true` if it was removed.
     pub fn all(&self) -> impl Iterator<Item = (&Device, bool)> {
         self.devices.iter().enumerate().map(|(place, device)| (device, self.removed.contains(&place)))
     }
 
-    /// Returns the device `name`. Fails if it was removed, for a new credential would be refused too.
+    /// Returns the device `name`. Fails if it was removed, because a new credential would be denied too.
     pub fn present(&self, name: &str) -> Result<&Device, EditError> {
         if self.is_removed(name) { Err(EditError::Removed(name.to_owned())) } else { self.device(name) }
     }
 
-    /// The device `name`.
     pub fn device(&self, name: &str) -> Result<&Device, EditError> {
         self.devices.iter().find(|device| device.name == name).ok_or_else(|| EditError::Unknown(name.to_owned()))
     }
 
-    /// Whether the device was removed.
     pub fn is_removed(&self, name: &str) -> bool {
         self.all().any(|(device, is_removed)| is_removed && device.name == name)
     }
 
-    /// The text with one more device, in the place of a removed one of that name; `entries` are its keys after `name`, as TOML.
+    /// Returns the text with a new device, which replaces a removed device of the same name. `entries` holds its other
+    /// keys, with TOML values.
     pub fn add(&self, name: &str, entries: &[(&str, String)]) -> Result<String, EditError> {
         let mut new = match self.device(name) {
             Ok(_) if self.is_removed(name) => self.replace(name, "")?,
@@ -114,7 +112,8 @@ impl<'a> Text<'a> {
         Ok(new)
     }
 
-    /// The text with `key` of one device set to `value` (TOML), or without it; `meant` is what the device is then.
+    /// Returns the text with one device's `key` set to the TOML `value`, or deleted for `None`. `meant` is the expected
+    /// result.
     pub fn set(&self, name: &str, key: &str, value: Option<&str>, meant: &Device) -> Result<String, EditError> {
         let lines: Vec<&str> = self.text.split_inclusive('\n').collect();
         let unusual = || EditError::Unusual(name.to_owned());
@@ -139,9 +138,9 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Returns the text with one device's entry reduced to what keeps it shut out. Comments around it stay.
+    /// Returns the text with a device's entry reduced to what blocks its credentials. Surrounding comments are kept.
     ///
-    /// Without an entry its certificate or JSON web token would let it in, as it does others that the file does not list.
+    /// The entry must remain, because a device that is not listed can still authenticate with a certificate or JWT.
     pub fn remove(&self, name: &str) -> Result<String, EditError> {
         let Device { tokens, certificate, .. } = self.device(name)?.clone();
         let left = Device { name: name.to_owned(), tokens, certificate, disabled: true, ..Device::default() };
@@ -161,7 +160,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// The text with `entry` in the place of one device.
+    /// Returns the text with one device's entry replaced by `entry`.
     fn replace(&self, name: &str, entry: &str) -> Result<String, EditError> {
         let lines: Vec<&str> = self.text.split_inclusive('\n').collect();
         let block = self.block(&lines, name)?;
@@ -170,14 +169,14 @@ impl<'a> Text<'a> {
         Ok([before, &[entry], &lines[block.end..]].concat().concat())
     }
 
-    /// The lines of one device: from its header to its last key.
+    /// Returns the line range of a device's entry, from its header to its last key.
     fn block(&self, lines: &[&str], name: &str) -> Result<std::ops::Range<usize>, EditError> {
         let number = self.devices.iter().position(|device| device.name == name);
         let number = number.ok_or_else(|| EditError::Unknown(name.to_owned()))?;
         let mut headers = lines.iter().enumerate().filter(|(_, line)| is_header(line)).map(|(i, _)| i).skip(number);
         let start = headers.next().ok_or_else(|| EditError::Unusual(name.to_owned()))?;
         let mut end = headers.next().unwrap_or(lines.len());
-        // What stands between two devices belongs to the second one, or to nobody.
+        // Comments and blank lines between two entries do not belong to the first one.
         while end > start + 1 && matches!(lines[end - 1].trim().chars().next(), None | Some('#')) {
             end -= 1;
         }
@@ -189,12 +188,12 @@ fn is_header(line: &str) -> bool {
     line.split('#').next().is_some_and(|code| code.trim() == "[[device]]")
 }
 
-/// Where `key` is set, and how many lines that takes.
+/// Returns the index of the line that sets `key`, and the number of lines that its value spans.
 fn find(lines: &[&str], key: &str) -> Option<(usize, usize)> {
     let at = lines
         .iter()
         .position(|line| line.trim_start().strip_prefix(key).is_some_and(|rest| rest.trim_start().starts_with('=')))?;
-    // A list may have a line for each item.
+    // An array may span several lines.
     let mut depth = 0_i64;
     for (i, line) in lines[at..].iter().enumerate() {
         let code = line.split('#').next().unwrap_or_default();
@@ -208,13 +207,13 @@ fn find(lines: &[&str], key: &str) -> Option<(usize, usize)> {
     None
 }
 
-/// Hashes of tokens as a TOML list.
+/// Formats token hashes as a TOML array.
 pub fn hashes(tokens: &[[u8; 32]]) -> String {
     let items: Vec<String> = tokens.iter().map(|hash| quoted(&verify::hex(hash))).collect();
     format!("[{}]", items.join(", "))
 }
 
-/// `text` as a TOML string.
+/// Formats `text` as a quoted TOML string.
 pub fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
@@ -274,7 +273,7 @@ name = \"gate\"
         assert!(text.is_removed("a"));
         assert_eq!(text.present("a"), Err(EditError::Removed("a".into())), "no new token for it");
         assert_eq!(text.add("a", &[]).unwrap(), "[[device]]\nname = \"a\"\n");
-        // One that is only disabled has to be let in by its own command.
+        // Adding a disabled device does not enable it; a separate command does that.
         let file = format!("{file}disabled = true\n");
         let text = Text::new("f", &file).unwrap();
         assert!(!text.is_removed("a"));
@@ -303,7 +302,7 @@ name = \"gate\"
         assert_eq!(text.remove("saw"), Err(EditError::Unknown("saw".into())));
         assert!(matches!(text.add("#", &[]), Err(EditError::Wrong(_))));
         assert!(matches!(Text::new("f", "[[device]]\nnam = 1"), Err(EditError::Bad(_))));
-        // A header in a text is no header.
+        // A table header inside a multi-line string is not a header.
         let tricky =
             "[[device]]\nname = \"a\"\ncertificate = \"\"\"\n[[device]]\nname = \"\"\"\n[[device]]\nname = \"b\"\n";
         let text = Text::new("f", tricky).unwrap();
@@ -311,7 +310,7 @@ name = \"gate\"
     }
 
     proptest! {
-        /// Whatever the file looks like: the edit that was meant, or none.
+        /// For any file layout, an edit either makes exactly the intended change or fails.
         #[test]
         fn an_edit_is_the_one_that_was_meant_or_none(
             lines in proptest::collection::vec(

@@ -1,4 +1,4 @@
-//! Runs checks side by side, each within its time: a dead network or a hanging disk costs its own check an answer, and no other.
+//! Runs checks concurrently, each with a timeout, so that a dead network or a hung disk affects only its own check.
 
 use std::time::Duration;
 
@@ -10,64 +10,64 @@ use tokio::time::timeout;
 use super::finding::Finding;
 use tidegate_common::sys::tasks;
 
-/// Time for a check. All together take hardly longer.
+/// Timeout of one check. Checks run concurrently, so this also roughly bounds the total time.
 const CHECK_MAX: Duration = Duration::from_secs(13);
 
-/// One check, not yet begun unless it blocks.
+/// A named diagnostic check. Blocking checks start when they are created, async checks when they are first polled.
 pub struct Check {
     name: &'static str,
     work: BoxFuture<'static, Vec<Finding>>,
 }
 
 impl Check {
-    /// One that waits for the network.
+    /// Creates an async check, typically one that waits for the network.
     pub fn new(name: &'static str, work: impl Future<Output = Vec<Finding>> + Send + 'static) -> Self {
         Self { name, work: work.boxed() }
     }
 
-    /// One that blocks: it has a thread, which is left behind if it does not come back.
+    /// Runs a blocking check on its own thread, which is abandoned if the check times out.
     pub fn blocking(name: &'static str, look: impl FnOnce() -> Vec<Finding> + Send + 'static) -> Self {
         let (tell, told) = oneshot::channel();
         let thread = tasks::thread(name, move || {
-            // Nobody listens any more when the time is over.
+            // The receiver is gone if the check has timed out.
             let _ = tell.send(look());
         });
         Self::new(name, async move {
             let gone = |what: String| {
-                vec![Finding::error(name, what, "nothing can be said about it", "tell the authors, with this output")]
+                vec![Finding::error(name, what, "the result of this check is unknown", "report this as a bug, and include this output")]
             };
             match (thread, told.await) {
-                (Err(e), _) => gone(format!("there is no thread for it: {e}")),
-                (_, Err(_)) => gone("the check failed: a defect of Tidegate".to_owned()),
+                (Err(e), _) => gone(format!("cannot start a thread for this check: {e}")),
+                (_, Err(_)) => gone("the check crashed because of a bug in Tidegate".to_owned()),
                 (_, Ok(findings)) => findings,
             }
         })
     }
 
-    /// What they all find, in their order.
+    /// Runs all checks and returns their findings in the order of `checks`.
     pub fn all(checks: Vec<Self>) -> Vec<Finding> {
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(e) => {
-                let what = format!("nothing can be looked at: {e}");
-                return vec![Finding::error("system", what, "the limit of threads or files is reached", "ulimit -a")];
+                let what = format!("cannot run any checks: {e}");
+                return vec![Finding::error("system", what, "the limit on threads or open files is reached", "ulimit -a")];
             }
         };
         let bounded = checks.into_iter().map(|Self { name, work }| async move {
             timeout(CHECK_MAX, work).await.unwrap_or_else(|_| vec![slow(name)])
         });
         let found = runtime.block_on(join_all(bounded));
-        // A name server that does not answer keeps a thread for half a minute.
+        // Do not wait for blocking tasks: an unresponsive DNS server blocks a thread for half a minute.
         runtime.shutdown_background();
         found.into_iter().flatten().collect()
     }
 }
 
 fn slow(name: &'static str) -> Finding {
-    let what = format!("no answer within {} s", CHECK_MAX.as_secs());
+    let what = format!("no response within {} s", CHECK_MAX.as_secs());
     let (why, way_out) = match name {
-        "disk" => ("the disk hangs: no event can be stored", "look at dmesg for errors of the disk; replace it"),
-        _ => ("what it waits for is very slow, or drops everything on its way", "check the network on the way there"),
+        "disk" => ("the disk is not responding, so no events can be stored", "check dmesg for disk errors, and replace the disk"),
+        _ => ("the remote side is very slow, or the network drops all packets", "check the network connection"),
     };
     Finding::error(name, what, why, way_out)
 }
@@ -81,7 +81,7 @@ mod tests {
         let (meet, met) = std::sync::mpsc::channel();
         let (back, came) = std::sync::mpsc::channel();
         let checks = vec![
-            // Each waits for the other.
+            // The two checks wait for each other, so they must run concurrently.
             Check::blocking("one", move || {
                 meet.send(()).unwrap();
                 came.recv().unwrap();
@@ -97,6 +97,6 @@ mod tests {
         let found = Check::all(checks);
         let names: Vec<_> = found.iter().map(|finding| finding.check).collect();
         assert_eq!(names, ["one", "other", "broken"]);
-        assert!(found[2].what.contains("defect"), "{found:?}");
+        assert!(found[2].what.contains("a bug in Tidegate"), "{found:?}");
     }
 }

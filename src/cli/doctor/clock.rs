@@ -1,4 +1,4 @@
-//! Whether this machine knows what time it is.
+//! Checks that the system clock is plausible, accurate and synchronized.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,21 +13,22 @@ const NAME: &str = "clock";
 
 const EARLIEST_MS: i64 = 1000 * EARLIEST_S as i64;
 
-/// Up to here two clocks agree, as far as anybody cares.
+/// Largest clock skew, in milliseconds, that is reported as OK.
 const SKEW_FINE: i64 = 5_000;
 
-/// Beyond this, tokens and certificates may be refused.
+/// Clock skew, in milliseconds, above which tokens and certificates may be rejected.
 const SKEW_BAD: i64 = 60_000;
 
-/// Time for a server to say what time it is.
+/// Timeout of the HTTP request that reads a server's time.
 const ASK_MAX: Duration = Duration::from_secs(4);
 
-const WHY: &str = "certificates and tokens are refused as expired or not yet valid, and events carry a wrong time";
+const WHY: &str = "certificates and tokens are rejected as expired or not yet valid, and events get wrong timestamps";
 
 const SET_IT: &str =
-    "sudo timedatectl set-ntp true (or install chrony); a gateway without a network needs a battery clock (RTC)";
+    "sudo timedatectl set-ntp true (or install chrony); an offline gateway needs a battery-backed clock (RTC)";
 
-/// Compares the clock with what was written on this machine's disk, and with the first of `servers` (URLs) that answers.
+/// Compares the clock with the modification times of the `written` files, and with the first URL in `servers` that
+/// responds.
 pub fn look(clock: &Clock, written: &[PathBuf], servers: &[String]) -> Vec<Finding> {
     let now = clock.unix_ms();
     if let Some(finding) = impossible(now, newest(written)) {
@@ -36,23 +37,24 @@ pub fn look(clock: &Clock, written: &[PathBuf], servers: &[String]) -> Vec<Findi
     let measured = servers.iter().find_map(|url| Some((url, skew(clock, url)?)));
     let mut findings = vec![match measured {
         Some((url, skew)) => compared(skew, url),
-        None => Finding::ok(NAME, format!("{}; no server was there to compare it with", text(now))),
+        None => Finding::ok(NAME, format!("{}; no server was reachable for comparison", text(now))),
     }];
     if machine::time_keeper().is_none() && !machine::is_container() {
-        let why = "it drifts by seconds a day, and starts in 1970 on a board without a battery clock";
-        findings.push(Finding::warning("time sync", "no program keeps this machine's clock right", why, SET_IT));
+        let why = "the clock drifts by seconds per day, and starts in 1970 on a board without a battery-backed clock";
+        findings.push(Finding::warning("time sync", "no time synchronization service is running", why, SET_IT));
     }
     findings
 }
 
-/// A time that cannot be. `newest`: when something was written last, and what.
+/// Reports a clock that is implausibly early or has gone backward. `newest` is the most recently modified file, with
+/// its time.
 fn impossible(now: i64, newest: Option<(i64, PathBuf)>) -> Option<Finding> {
     if now < EARLIEST_MS {
-        return Some(Finding::error(NAME, format!("it is {} by this machine's clock", text(now)), WHY, SET_IT));
+        return Some(Finding::error(NAME, format!("the system clock reads {}", text(now)), WHY, SET_IT));
     }
     let (written, file) = newest.filter(|(written, _)| written - now > SKEW_BAD)?;
     let what = format!(
-        "it is {} by this machine's clock, and {} was written at {}: the clock went back",
+        "the clock went backward: it reads {}, but {} was written at {}",
         text(now),
         file.display(),
         text(written)
@@ -79,9 +81,9 @@ fn newest(files: &[PathBuf]) -> Option<(i64, PathBuf)> {
     written.max()
 }
 
-/// How far the server's clock is ahead of ours, in ms.
+/// Returns how far the server's clock is ahead of the local clock, in milliseconds.
 fn skew(clock: &Clock, url: &str) -> Option<i64> {
-    // A clock that is wrong makes every certificate look wrong, and nothing secret is sent.
+    // Skip verification: a wrong clock makes every certificate look invalid, and no secret is sent.
     let tls = ureq::tls::TlsConfig::builder()
         .disable_verification(true)
         .unversioned_rustls_crypto_provider(std::sync::Arc::new(rustls::crypto::ring::default_provider()))
@@ -99,7 +101,7 @@ fn skew(clock: &Clock, url: &str) -> Option<i64> {
     let half_way = i64::try_from(begun.elapsed().as_millis() / 2).ok()?;
     let date = answer.headers().get("date")?.to_str().ok()?;
     let theirs = DateTime::parse_from_rfc2822(date).ok()?.timestamp_millis();
-    // It tells whole seconds: on the average half of one is cut off.
+    // The `Date` header has whole seconds, so on average 500 ms are truncated.
     Some(theirs + 500 - (clock.unix_ms() - half_way))
 }
 
@@ -122,10 +124,10 @@ mod tests {
         assert_eq!((found[0].level, found.len()), (Level::Error, 1));
         assert!(found[0].what.contains("1970-01-01 00:00:05"), "{found:?}");
         hand.store(EARLIEST_MS, std::sync::atomic::Ordering::Relaxed);
-        // Written by this very test run, whose clock is later than that.
+        // The file's modification time is the real time, which is later than the fake clock.
         let file = tempfile::NamedTempFile::new().unwrap();
         let found = look(&clock, &[file.path().to_owned()], &[]);
-        assert!(found[0].what.contains("the clock went back"), "{found:?}");
+        assert!(found[0].what.contains("the clock went backward"), "{found:?}");
         assert_eq!(impossible(NOW, Some((NOW + 1000, PathBuf::new()))), None);
     }
 

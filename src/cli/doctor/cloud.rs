@@ -1,4 +1,4 @@
-//! What is looked at where events arrive.
+//! The checks that `tidegate doctor` runs for a cloud process.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,10 +23,10 @@ use tidegate_pulsar::provision::desired::ClusterAt;
 use tidegate_pulsar::provision::{Plan, Progress, Step, provision};
 use tidegate_pulsar::wire::Connector;
 
-/// Most missing things in Pulsar that are told one by one.
+/// Maximum number of missing provisioning steps that are listed individually.
 const STEPS_MAX: usize = 5;
 
-/// The checks, begun as far as they block.
+/// Creates the checks. Blocking checks start immediately.
 pub fn checks(config: CloudConfig, subject: &Subject) -> Vec<Check> {
     let clock = Clock::system();
     let mut checks = Vec::new();
@@ -57,21 +57,21 @@ pub fn checks(config: CloudConfig, subject: &Subject) -> Vec<Check> {
     checks
 }
 
-/// Asks the process that runs, or tries the address of one that does not.
+/// Queries the readiness of the running process, or checks that its address is free if it is not running.
 fn process(listen: SocketAddr) -> Finding {
     let page = here::page(listen, "/readyz").unwrap_or_default();
     let answer: Value = serde_json::from_str(&page).unwrap_or_default();
     if answer["status"] == "ready" {
-        return Finding::ok("process", format!("runs at {listen}: {}", page.trim()));
+        return Finding::ok("process", format!("running at {listen}: {}", page.trim()));
     }
-    // It runs, and does not store every lane.
+    // The process is running, but is not storing every lane.
     if let (Some(503), Some(reason)) = (answer["status"].as_u64(), answer["detail"].as_str()) {
-        let what = format!("runs at {listen} and is not ready: {reason}");
-        let why = "what it does not store waits in Pulsar";
+        let what = format!("running at {listen}, but not ready: {reason}");
+        let why = "events stay in Pulsar until the cloud can store them";
         return Finding::error("process", what, why, "sudo journalctl -u tidegate-cloud -n 50");
     }
     gateway::port("HTTP", "http.listen", listen)
-        .unwrap_or_else(|| Finding::ok("process", format!("does not run; it could start: {listen} is free")))
+        .unwrap_or_else(|| Finding::ok("process", format!("not running; its address {listen} is free")))
 }
 
 fn database(table: PostgresSink) -> Check {
@@ -79,10 +79,10 @@ fn database(table: PostgresSink) -> Check {
 }
 
 fn answers<E: std::error::Error>(url: &str, looked: Result<(), E>) -> Vec<Finding> {
-    let why = "events cannot be stored there; Pulsar keeps them meanwhile";
+    let why = "events cannot be stored in this sink, and stay in Pulsar meanwhile";
     vec![match looked {
-        Ok(()) => Finding::ok("database", format!("{url} answers")),
-        Err(e) => Finding::said("database", &e, why, "check url of the [[sink]]"),
+        Ok(()) => Finding::ok("database", format!("{url} is reachable")),
+        Err(e) => Finding::said("database", &e, why, "check the url of the [[sink]]"),
     }]
 }
 
@@ -132,21 +132,21 @@ fn files_of(config: &CloudConfig) -> Vec<Named> {
     named.into_iter().flatten().chain(tables).collect()
 }
 
-/// What `tidegate provision --dry-run` would say: deduplication, retention, topics, subscriptions.
+/// Reports what `tidegate provision --dry-run` finds missing: deduplication, retention, topics and subscriptions.
 fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
     let mut seen = Seen { file: file.to_owned(), findings: Vec::new() };
-    let why = "what gateways send may be lost or stored twice";
+    let why = "events from gateways may be lost or stored twice";
     match provision(config, true, false, Duration::ZERO, &mut seen) {
         Err(e) => {
-            vec![Finding::said("provisioned", &e, "it cannot be told what is missing in Pulsar", "check pulsar.admin")]
+            vec![Finding::said("provisioned", &e, "cannot determine whether Pulsar is provisioned", "check pulsar.admin")]
         }
         Ok(summary) if summary.steps > STEPS_MAX => {
-            let what = format!("and {} things more are missing in Pulsar", summary.steps - STEPS_MAX);
+            let what = format!("{} more provisioning steps are missing in Pulsar", summary.steps - STEPS_MAX);
             seen.findings.push(Finding::error("provisioned", what, why, format!("tidegate provision --config {file}")));
             seen.findings
         }
         Ok(_) if seen.findings.is_empty() => {
-            vec![Finding::ok("provisioned", "everything is there: deduplication, retention, topics, subscriptions")]
+            vec![Finding::ok("provisioned", "deduplication, retention, topics and subscriptions are set up")]
         }
         Ok(_) => seen.findings,
     }
@@ -159,18 +159,18 @@ struct Seen {
 
 impl Progress for Seen {
     fn planned(&mut self, clusters: &[ClusterAt], plan: &Plan) {
-        let why = "what gateways send may be lost or stored twice";
+        let why = "events from gateways may be lost or stored twice";
         self.findings.extend(plan.steps.iter().take(STEPS_MAX).map(|step| {
-            let what = format!("{}: to do: {}", clusters[step.at].name, step.sentence);
+            let what = format!("{}: missing step: {}", clusters[step.at].name, step.sentence);
             Finding::error("provisioned", what, why, format!("tidegate provision --config {}", self.file))
         }));
         self.findings.extend(plan.warnings.iter().map(|remark| {
-            let (what, way_out) =
-                remark.text.split_once(": ").unwrap_or((&remark.text, "see the broker's configuration"));
+            let parts = remark.text.split_once("; ").or_else(|| remark.text.split_once(": "));
+            let (what, way_out) = parts.unwrap_or((&remark.text, "check the broker's configuration"));
             Finding::warning(
                 "provisioned",
                 format!("{}: {what}", remark.cluster),
-                "events can be lost or doubled",
+                "events may be lost or duplicated",
                 way_out,
             )
         }));

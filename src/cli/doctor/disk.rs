@@ -1,4 +1,4 @@
-//! Whether the disk keeps what it is given: what kind it is, how much room it has, how fast it really writes.
+//! Checks the data disk: its file system type, its free space and its sync latency.
 
 use std::fs::{self, File};
 use std::io::{self, Seek as _, Write as _};
@@ -12,33 +12,33 @@ use tidegate_storage::outbox;
 
 const NAME: &str = "disk";
 
-/// What one write of the measurement has, and how many there are at most, and for how long.
+/// Size of each write in the latency measurement.
 const WRITE_BYTES: usize = 4 << 10;
 const WRITES_MAX: usize = 100;
 const MEASURE_MAX: Duration = Duration::from_secs(2);
 
-/// A disk slower than this makes every device wait for its answer noticeably.
+/// Median sync latency from which the delay of every response to a device becomes noticeable.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// Less than this is free: the outbox takes no more events.
+/// Free space, in bytes, below which the outbox rejects events.
 const FREE_MIN: u64 = 16 << 20;
 
-/// What is to be kept there.
+/// A data directory to check, with its requirements.
 pub struct Store {
-    /// Its directory; need not exist.
+    /// Path of the directory, which need not exist yet.
     pub dir: PathBuf,
-    /// The key of the configuration that names it.
+    /// The configuration key that sets `dir`.
     pub key: &'static str,
-    /// Most bytes that the outbox in it may take, and the key that says so.
+    /// The outbox's size limit in bytes, and the configuration key that sets it.
     pub budget: Option<(u64, &'static str)>,
-    /// The outbox' barrier is proven as well.
+    /// Whether to also test the outbox's durability barrier.
     pub barrier: bool,
 }
 
-/// Looks at the disk below `store.dir`.
+/// Checks the disk that holds `store.dir`.
 pub fn look(store: &Store) -> Vec<Finding> {
     let Some(place) = nearest(&store.dir) else {
-        let what = format!("there is no directory above {}", store.dir.display());
+        let what = format!("no parent directory of {} exists", store.dir.display());
         return vec![Finding::error(NAME, what, "events cannot be stored", format!("correct {}", store.key))];
     };
     if !place.is_dir() {
@@ -50,21 +50,21 @@ pub fn look(store: &Store) -> Vec<Finding> {
     findings.push(room(store, &place));
     findings.push(match measure(&place, store.barrier) {
         Ok(speed) => judge(&place, speed),
-        // Who may not write there as this user can still be told the rest.
+        // Without write permission, the other findings are still useful.
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
-            let what = format!("{}: not measured: {e}", place.display());
-            Finding::warning(NAME, what, "only its owner may write there", "run this command with sudo")
+            let what = format!("write latency of {} was not measured: {e}", place.display());
+            Finding::warning(NAME, what, "only the directory's owner can write to it", "run this command with sudo")
         }
         Err(e) => {
             let what = format!("cannot write and sync in {}: {e}", place.display());
-            let way_out = format!("make room or mount it for writing (mount -o remount,rw), or set {}", store.key);
-            Finding::error(NAME, what, "no event can be accepted", way_out)
+            let way_out = format!("free up space, remount it read-write (mount -o remount,rw), or change {}", store.key);
+            Finding::error(NAME, what, "no events can be accepted", way_out)
         }
     });
     findings
 }
 
-/// What is at `dir`, or at the first place above it where there is something.
+/// Returns `dir` or its closest ancestor that exists.
 fn nearest(dir: &Path) -> Option<PathBuf> {
     let whole = std::path::absolute(dir).ok()?;
     whole.ancestors().find(|place| place.exists()).map(Path::to_owned)
@@ -72,15 +72,15 @@ fn nearest(dir: &Path) -> Option<PathBuf> {
 
 fn kind(store: &Store, place: &Path) -> Option<Finding> {
     let (what, why) = match FileSystem::of(place) {
-        Ok(FileSystem::Memory) => ("is in memory", "everything that was accepted is gone after a restart"),
+        Ok(FileSystem::Memory) => ("is in memory", "all buffered events are lost on reboot"),
         Ok(FileSystem::Layer) => {
-            ("is in a container's own layer", "everything that was accepted is gone with the container")
+            ("is in a container's writable layer", "all buffered events are lost when the container is removed")
         }
-        Ok(FileSystem::Network) => ("is on another machine's disk", "without the network no event can be accepted"),
+        Ok(FileSystem::Network) => ("is on a network file system", "no events can be accepted while the network is down"),
         Ok(FileSystem::Disk) | Err(_) => return None,
     };
     let what = format!("{} {what}", store.dir.display());
-    Some(Finding::warning(NAME, what, why, format!("set {} to a directory on a disk of this machine", store.key)))
+    Some(Finding::warning(NAME, what, why, format!("set {} to a directory on a local disk", store.key)))
 }
 
 fn room(store: &Store, place: &Path) -> Finding {
@@ -88,37 +88,37 @@ fn room(store: &Store, place: &Path) -> Finding {
         Ok(free) => free,
         Err(e) => {
             let what = format!("{}: {e}", place.display());
-            return Finding::error("space", what, "it cannot be told how much is free", "df -h");
+            return Finding::error("space", what, "cannot determine the free disk space", "df -h");
         }
     };
-    // Models and clients' messages lie there too, and make no room.
+    // Count only the outbox. Models and MQTT messages are in the same directory, but do not free space for events.
     let used = used_bytes(&store.dir.join("outbox"));
     let dir = place.display();
     if free < FREE_MIN {
-        let what = format!("{dir}: {} are left", mib(free));
+        let what = format!("{dir}: only {} free", mib(free));
         return Finding::error(
             "space",
             what,
-            "no event is accepted",
-            "remove what is not needed there: du -xh / | sort -h | tail",
+            "no events are accepted",
+            "delete unneeded files; find them with: du -xh / | sort -h | tail",
         );
     }
     match store.budget {
         Some((max, key)) if free.saturating_add(used) < max => {
-            let what = format!("{key} is {}, and there is room for {}", mib(max), mib(free.saturating_add(used)));
-            let why = "an outage ends the disk before it ends the budget, and other programs suffer as well";
+            let what = format!("{key} is {}, but only {} are available", mib(max), mib(free.saturating_add(used)));
+            let why = "during an outage the disk fills up before the limit is reached, which also affects other programs";
             let fits = (free.saturating_add(used) / 10 * 8) >> 20;
-            Finding::warning("space", what, why, format!("make room, or set {key} = \"{fits}MiB\""))
+            Finding::warning("space", what, why, format!("free up space, or set {key} = \"{fits}MiB\""))
         }
         Some((max, key)) => Finding::ok("space", format!("{} free, {key} is {}", mib(free), mib(max))),
         None => Finding::ok("space", format!("{dir}: {} free", mib(free))),
     }
 }
 
-/// Most entries that are looked at to say how much a directory has.
+/// Maximum number of directory entries visited when computing a directory's size.
 const ENTRIES_MAX: usize = 100_000;
 
-/// What the files below `dir` have.
+/// Returns the total size of the files below `dir`, counting at most [`ENTRIES_MAX`] entries.
 pub fn used_bytes(dir: &Path) -> u64 {
     let (mut open, mut bytes, mut seen) = (vec![dir.to_owned()], 0, 0);
     while let Some(dir) = open.pop() {
@@ -135,22 +135,22 @@ pub fn used_bytes(dir: &Path) -> u64 {
     bytes
 }
 
-/// How long small writes take until they are on the disk.
+/// Measured latency of small writes, including the sync.
 #[derive(Clone, Copy, Debug)]
 struct Speed {
     median: Duration,
     slowest: Duration,
 }
 
-/// How a directory for measuring is called, before the number of the process that made it.
+/// Name prefix of the temporary measurement directory. The process ID follows it.
 pub const BENCH: &str = "doctor-";
 
-/// A directory of our own beside the data, gone in the end.
+/// Temporary directory next to the data, removed on drop.
 struct Bench(PathBuf);
 
 impl Bench {
     fn make(place: &Path) -> io::Result<Self> {
-        // What a doctor left that was killed.
+        // Remove directories left by earlier runs that were killed.
         for entry in fs::read_dir(place)?.flatten() {
             let name = entry.file_name();
             let maker = name.to_str().and_then(|name| name.strip_prefix(BENCH)).and_then(|pid| pid.parse::<u32>().ok());
@@ -176,8 +176,8 @@ fn measure(place: &Path, barrier: bool) -> io::Result<Speed> {
         outbox::prove_barrier(&bench.0)?;
     }
     let mut file = File::create(bench.0.join("writes"))?;
-    // As the outbox has it: a file that grows with every write is slower.
-    // A vector: the zeros of an array would lie in the program.
+    // Preallocate the file as the outbox does, because growing it on every write is slower. Use a vector, because a
+    // zeroed array would be stored in the binary.
     file.write_all(&vec![0; WRITES_MAX * WRITE_BYTES])?;
     file.sync_all()?;
     file.rewind()?;
@@ -197,7 +197,7 @@ fn measure(place: &Path, barrier: bool) -> io::Result<Speed> {
 fn judge(place: &Path, speed: Speed) -> Finding {
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let what = format!(
-        "{}: 4 KiB are on the disk after {:.2} ms (slowest {:.1} ms)",
+        "{}: writing and syncing 4 KiB takes {:.2} ms (slowest {:.1} ms)",
         place.display(),
         ms(speed.median),
         ms(speed.slowest)
@@ -205,8 +205,8 @@ fn judge(place: &Path, speed: Speed) -> Finding {
     if speed.median < SLOW {
         return Finding::ok(NAME, what);
     }
-    let why = "every answer to a device waits for the disk: it works, slowly";
-    let way_out = "use another card or disk (A2, or an SSD), and nothing else that writes much on it";
+    let why = "every response to a device waits for the disk, so ingest is slow";
+    let way_out = "use a faster card or disk (class A2, or an SSD), and move other write-heavy programs off it";
     Finding::warning(NAME, what, why, way_out)
 }
 
@@ -229,7 +229,7 @@ mod tests {
         let store =
             |max| Store { dir: dir.path().join("a/b"), key: "node.data_dir", budget: budget(max), barrier: true };
         let found = look(&store(1 << 20));
-        assert!(found.iter().any(|f| f.check == NAME && f.what.contains("are on the disk after")), "{found:?}");
+        assert!(found.iter().any(|f| f.check == NAME && f.what.contains("syncing 4 KiB takes")), "{found:?}");
         assert!(found.iter().all(|f| f.level < Level::Error), "{found:?}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         let found = look(&store(u64::MAX));

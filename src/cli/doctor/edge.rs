@@ -1,4 +1,4 @@
-//! What is looked at on a gateway.
+//! The checks that `tidegate doctor` runs for a gateway.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,18 +21,18 @@ use tidegate_pulsar::names::{self, Stream};
 use tidegate_pulsar::wire::{Address, Connector};
 use tidegate_storage::outbox;
 
-/// Port of Pulsar's web server unless it is told otherwise: it says what time it is.
+/// Default port of Pulsar's web server, whose `Date` header serves as the time reference.
 const WEB_PORT: u16 = 8080;
 
-/// So long a disk may take to say what a stopped gateway's outbox has; the rest of the check's time is the network's.
+/// Timeout for reading a stopped gateway's outbox. The rest of the check's time is left for the network.
 const OUTBOX_MAX: Duration = Duration::from_secs(3);
 
-/// The checks, begun as far as they block. What is known at once goes to `findings`.
+/// Creates the checks, and adds immediate results to `findings`. Blocking checks start immediately.
 pub fn checks(own: &OwnFile, subject: &Subject, findings: &mut Vec<Finding>) -> Vec<Check> {
-    // What counts is what would run: with what was pushed over the gateway's own file.
+    // Check the effective configuration, including the committed document.
     let InEffect { config, notes, warnings } = pushed::in_effect(own);
     findings.extend(notes.into_iter().map(|note| Finding::ok("configuration", note)));
-    let why = "the gateway does not run what central operations think";
+    let why = "the gateway does not run the configuration that the cloud assigned";
     findings
         .extend(warnings.iter().map(|warning| Finding::said("configuration", warning, why, "tidegate nodes").milder()));
     let data = config.node.data_dir.clone();
@@ -67,7 +67,7 @@ fn uplink(config: &EdgeConfig, presence: Presence, clock: &Clock) -> Check {
     if uplink.pulsar.is_empty() {
         let what = "no uplink is configured: events are only buffered";
         let way_out = "set uplink.pulsar = [\"pulsar+ssl://HOST:6651\"]";
-        let finding = Finding::warning("pulsar", what, "the disk fills, and nothing arrives", way_out);
+        let finding = Finding::warning("pulsar", what, "no events reach the cloud, and the disk fills up", way_out);
         return Check::new("pulsar", async move { vec![finding] });
     }
     let mut known: Vec<Finding> = trust::token(&Credentials::from(uplink), "uplink", clock).into_iter().collect();
@@ -84,22 +84,22 @@ fn uplink(config: &EdgeConfig, presence: Presence, clock: &Clock) -> Check {
     Check::new("pulsar", async move {
         let whole = config.clone();
         let read = timeout(OUTBOX_MAX, tokio::task::spawn_blocking(move || lanes(&whole, presence))).await;
-        // That the disk hangs its own check says; here the topics can be looked for nevertheless.
+        // The disk check reports a hung disk. The topics can still be checked without the outbox.
         let lanes = read.ok().and_then(Result::ok).unwrap_or_else(|| lanes(&config, Presence::Unknown));
-        // What a standby has confirmed says nothing about the outbox.
+        // A standby cluster's sequence numbers cannot be compared with the outbox.
         let elsewhere: Vec<Lane> = lanes.iter().map(|lane| Lane { stopped: None, ..lane.clone() }).collect();
         if let Some(first) = ways.next() {
             known.extend(first.look(lanes).await);
         }
         for standby in ways {
-            // Nothing waits because of it.
+            // An unreachable standby delays no events, so its errors are only warnings.
             known.extend(standby.look(elsewhere.clone()).await.into_iter().map(Finding::milder));
         }
         known
     })
 }
 
-/// The lanes' topics; of a gateway that does not run with what its outbox says.
+/// Returns the lanes' topics, with the outbox's state if the gateway is stopped.
 fn lanes(config: &EdgeConfig, presence: Presence) -> Vec<Lane> {
     let data_dir = &config.node.data_dir;
     let outbox = if presence == Presence::Stopped { outbox::inspect(data_dir).ok() } else { None };
@@ -113,7 +113,7 @@ fn lanes(config: &EdgeConfig, presence: Presence) -> Vec<Lane> {
     config.lanes.iter().map(|each| lane(&each.name)).collect()
 }
 
-/// What this machine has written itself, and when: its clock cannot be earlier.
+/// Returns files written on this machine, whose modification times are a lower bound for the clock.
 fn written(config: &EdgeConfig, subject: &Subject) -> Vec<PathBuf> {
     let outbox = config.node.data_dir.join("outbox");
     let marks = config.lanes.iter().map(|lane| outbox.join(&lane.name).join("mark"));
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn a_disk_that_hangs_keeps_nothing_back_of_what_is_said_of_pulsar() {
         let (dir, mut config) = outbox::testing::config(&["a"]);
-        // Whoever opens a pipe waits until somebody writes to it.
+        // Opening a FIFO for reading blocks until a writer opens it.
         std::fs::create_dir(dir.path().join("outbox")).unwrap();
         assert!(Command::new("mkfifo").arg(dir.path().join("outbox/identity")).status().unwrap().success());
         config.uplink.pulsar = vec!["pulsar://127.0.0.1:1".to_owned()];

@@ -1,55 +1,51 @@
-//! What the doctor says of one thing: how it is, why that matters, what to do. [pure]
+//! Findings of `tidegate doctor` and their text output. A finding has a state, a consequence and a remedy. [pure]
 
 use std::fmt::Write as _;
 
 use serde::Serialize;
 
-/// How bad it is.
+/// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// As it should be.
     Ok,
-    /// It works, and should be mended nevertheless.
+    /// Works, but should be fixed.
     Warning,
-    /// Something does not work, or will not when it is needed.
+    /// Does not work, or will fail when it is needed.
     Error,
 }
 
-/// One thing that was looked at.
+/// One result of a diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// What was looked at, in a word or two. The same in every version.
+    /// Short name of the check, stable across versions.
     pub check: &'static str,
-    /// How bad it is.
     pub level: Level,
-    /// How it is.
+    /// The observed state.
     pub what: String,
-    /// Why that matters; empty if all is well.
+    /// The consequence of the problem. Empty for [`Level::Ok`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub why: String,
-    /// What to do: a command or a key of the configuration; empty if nothing.
+    /// How to fix the problem, usually a command or a configuration key. May be empty.
     #[serde(rename = "do", skip_serializing_if = "String::is_empty")]
     pub way_out: String,
 }
 
 impl Finding {
-    /// All is well.
     pub fn ok(check: &'static str, what: impl Into<String>) -> Self {
         Self { check, level: Level::Ok, what: what.into(), why: String::new(), way_out: String::new() }
     }
 
-    /// It works, and should be mended.
     pub fn warning(check: &'static str, what: impl Into<String>, why: &str, way_out: impl Into<String>) -> Self {
         Self { check, level: Level::Warning, what: what.into(), why: why.to_owned(), way_out: way_out.into() }
     }
 
-    /// It does not work.
     pub fn error(check: &'static str, what: impl Into<String>, why: &str, way_out: impl Into<String>) -> Self {
         Self { level: Level::Error, ..Self::warning(check, what, why, way_out) }
     }
 
-    /// An error in Tidegate's own words, which name the way out behind a semicolon; `otherwise` is for those that do not.
+    /// Creates an error finding from an error message, whose remedy follows `; `. Uses `otherwise` if the message has
+    /// no remedy.
     pub fn said(check: &'static str, error: &impl ToString, why: &str, otherwise: &str) -> Self {
         let text = error.to_string();
         match text.split_once("; ") {
@@ -58,19 +54,19 @@ impl Finding {
         }
     }
 
-    /// The same, less urgent.
+    /// Downgrades an error to a warning.
     pub fn milder(self) -> Self {
         Self { level: self.level.min(Level::Warning), ..self }
     }
 }
 
-/// Widest name of a check.
+/// Width of the column of check names.
 const CHECK_WIDTH: usize = 14;
 
-/// Before what is said about a finding, below its first line.
+/// Indentation of a finding's continuation lines.
 const INDENT: usize = 8 + CHECK_WIDTH + 1;
 
-/// The findings as a list for people, and a last line that counts.
+/// Formats the findings as a human-readable list that ends with a summary line.
 pub fn list(findings: &[Finding]) -> String {
     let mut out = String::new();
     for finding in findings {
@@ -89,14 +85,14 @@ pub fn list(findings: &[Finding]) -> String {
     }
     let count = |level| findings.iter().filter(|finding| finding.level == level).count();
     out + &match (count(Level::Error), count(Level::Warning)) {
-        (0, 0) => "All is well.\n".to_owned(),
-        (0, warnings) => format!("Nothing is broken; {}.\n", number(warnings, "warning")),
+        (0, 0) => "No problems found.\n".to_owned(),
+        (0, warnings) => format!("No errors, {}.\n", number(warnings, "warning")),
         (errors, 0) => format!("{}.\n", number(errors, "error")),
         (errors, warnings) => format!("{}, {}.\n", number(errors, "error"), number(warnings, "warning")),
     }
 }
 
-/// Several lines stand below each other.
+/// Indents every line after the first, to align it with the finding's text.
 fn below(text: &str) -> String {
     text.trim_end().replace('\n', &format!("\n{:INDENT$}", ""))
 }
@@ -123,6 +119,6 @@ mod tests {
              warning pulsar         no way out\n                       why: events wait\n                       do: ask\n\
              1 error, 1 warning.\n"
         );
-        assert_eq!(list(&findings[..1]).lines().last(), Some("All is well."));
+        assert_eq!(list(&findings[..1]).lines().last(), Some("No problems found."));
     }
 }

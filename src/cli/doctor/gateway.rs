@@ -1,4 +1,4 @@
-//! The gateway itself: whether it runs, what it says of itself; else whether it could start.
+//! Checks a running gateway's status, or whether a stopped gateway could bind its addresses.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,19 +13,17 @@ use tidegate_config::EdgeConfig;
 
 const NAME: &str = "gateway";
 
-/// Who has the data directory.
+/// Whether a gateway is running, according to the lock on its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// Nobody.
     Stopped,
-    /// A process. Its number, where that can be told.
+    /// A process holds the lock. Contains its PID, if known.
     Runs(Option<u32>),
-    /// This user may not know. Nothing is done that could disturb a running one.
+    /// The current user cannot inspect the lock, so checks must not do anything that could disturb a running gateway.
     Unknown,
 }
 
 impl Presence {
-    /// Looks at the lock of the directory.
     pub fn of(data: &Path) -> Self {
         match Holder::of(data) {
             Ok(Holder::Nobody) => Self::Stopped,
@@ -35,13 +33,12 @@ impl Presence {
         }
     }
 
-    /// The process.
     pub fn pid(self) -> Option<u32> {
         if let Self::Runs(pid) = self { pid } else { None }
     }
 }
 
-/// Asks the gateway that runs, or tries the addresses of one that does not.
+/// Queries a running gateway's status, or checks that a stopped gateway's addresses are free.
 pub fn look(config: &EdgeConfig, presence: Presence) -> Vec<Finding> {
     let status = || here::page(config.http.listen, "/v1/status").and_then(|text| read(&text));
     match presence {
@@ -50,35 +47,35 @@ pub fn look(config: &EdgeConfig, presence: Presence) -> Vec<Finding> {
             Ok(status) => said(&status, pid),
             Err(e) => {
                 let who = pid.map_or_else(|| "a process".to_owned(), |pid| format!("process {pid}"));
-                let what = format!("{who} has {}, and {e}", config.node.data_dir.display());
-                let why = "it hangs, starts just now, or runs with another configuration";
+                let what = format!("{who} has locked {}, but {e}", config.node.data_dir.display());
+                let why = "the gateway is hung, is still starting, or uses a different configuration";
                 vec![Finding::error(NAME, what, why, "sudo journalctl -u tidegate-edge -n 50")]
             }
         },
         Presence::Unknown => match status() {
             Ok(status) => said(&status, None),
             Err(e) => {
-                let what = format!("{} may not be looked at, and {e}", config.node.data_dir.display());
-                vec![Finding::warning(NAME, what, "it cannot be told whether it runs", "run this command with sudo")]
+                let what = format!("cannot access {}, and {e}", config.node.data_dir.display());
+                vec![Finding::warning(NAME, what, "cannot determine whether the gateway is running", "run this command with sudo")]
             }
         },
     }
 }
 
 fn read(text: &str) -> Result<Value, String> {
-    let status: Value = serde_json::from_str(text).map_err(|_| "what answers there is no Tidegate".to_owned())?;
-    if status["lanes"].is_array() { Ok(status) } else { Err(format!("what answers there says: {}", text.trim())) }
+    let status: Value = serde_json::from_str(text).map_err(|_| "the server at http.listen is not a Tidegate gateway".to_owned())?;
+    if status["lanes"].is_array() { Ok(status) } else { Err(format!("the server at http.listen responded with: {}", text.trim())) }
 }
 
-/// What its status tells.
+/// Converts the response of `/v1/status` to findings.
 fn said(status: &Value, pid: Option<u32>) -> Vec<Finding> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let version = text(&status["version"]);
     let hours = status["uptime_seconds"].as_u64().unwrap_or_default() / 3600;
     let process = pid.map_or_else(String::new, |pid| format!(", process {pid}"));
-    let mut findings = vec![Finding::ok(NAME, format!("{version} runs for {hours} h{process}"))];
+    let mut findings = vec![Finding::ok(NAME, format!("version {version}, running for {hours} h{process}"))];
     if version != env!("CARGO_PKG_VERSION") {
-        let what = format!("{version} runs, and this program is {}", env!("CARGO_PKG_VERSION"));
+        let what = format!("version {version} is running, but this binary is version {}", env!("CARGO_PKG_VERSION"));
         findings = vec![Finding::warning(
             NAME,
             what,
@@ -90,8 +87,8 @@ fn said(status: &Value, pid: Option<u32>) -> Vec<Finding> {
         lane_said(lane, &mut findings);
     }
     for warning in status["warnings"].as_array().into_iter().flatten() {
-        let why = "kept MQTT sessions, retained messages and commands are not taken";
-        findings.push(Finding::said(NAME, &text(warning), why, "look at the disk: free space, dmesg"));
+        let why = "persistent MQTT sessions, retained messages and commands are rejected";
+        findings.push(Finding::said(NAME, &text(warning), why, "check the disk's free space and dmesg"));
     }
     findings
 }
@@ -100,43 +97,44 @@ fn lane_said(lane: &Value, findings: &mut Vec<Finding>) {
     let name = lane["name"].as_str().unwrap_or_default();
     let about = |text: &str| format!("lane {name}: {text}");
     if let Some(reason) = lane["refusing"].as_str() {
-        let way_out = "make room on the disk, raise outbox.max_bytes, or mend the way to Pulsar so that it drains";
+        let way_out = "free up disk space, raise outbox.max_bytes, or restore the connection to Pulsar so that the backlog \
+             drains";
         findings.push(Finding::said(
             "outbox",
             &about(reason),
-            "devices are answered with 503 and must keep their events",
+            "devices get 503 responses and must keep their events",
             way_out,
         ));
     }
     let link = &lane["link"];
     if let Some(warning) = link["warning"].as_str() {
-        findings.push(Finding::said("lanes", &about(warning), "an operator should mend it although events flow", ""));
+        findings.push(Finding::said("lanes", &about(warning), "events are still delivered, but this should be fixed", ""));
     }
     if let Some(letters) = lane["dead_letters"].as_u64().filter(|letters| *letters > 0) {
         let (what, why) =
-            (about(&format!("{letters} dead letters")), "Pulsar does not take them as they are; others are delivered");
+            (about(&format!("{letters} dead letters")), "Pulsar rejects these events; all others are delivered");
         findings.push(Finding::warning(
             "lanes",
             what,
             why,
-            "tidegate outbox dead list says why; then retry or drop them",
+            "see the reasons with `tidegate outbox dead-letters list`, then retry or drop them",
         ));
     }
     let waiting = lane["backlog_events"].as_u64().unwrap_or_default();
     match (link["state"].as_str(), link["last_error"].as_str()) {
         (Some("down" | "connecting"), Some(error)) => {
-            let why = format!("nothing is lost: {waiting} events wait on the disk");
-            findings.push(Finding::said("lanes", &about(error), &why, "see what is said of pulsar below"));
+            let why = format!("nothing is lost: {waiting} events are waiting on disk");
+            findings.push(Finding::said("lanes", &about(error), &why, "see the pulsar findings below"));
         }
         (Some("off"), _) => {}
         (state, _) => {
-            let text = format!("{}, {waiting} events wait", state.unwrap_or("unknown"));
+            let text = format!("{}, {waiting} events waiting", state.unwrap_or("unknown"));
             findings.push(Finding::ok("lanes", about(&text)));
         }
     }
 }
 
-/// Whether the addresses are free: taken for a moment and given back.
+/// Checks that the listen addresses are free by binding each one briefly.
 fn ports(config: &EdgeConfig) -> Vec<Finding> {
     let (http, mqtt) = (&config.http, &config.mqtt);
     let wanted = [
@@ -149,19 +147,19 @@ fn ports(config: &EdgeConfig) -> Vec<Finding> {
     ];
     let wanted = wanted.into_iter().filter_map(|(protocol, key, address)| Some((protocol, key, address?)));
     let taken: Vec<Finding> = wanted.filter_map(|(protocol, key, address)| port(protocol, key, address)).collect();
-    let stopped = Finding::ok(NAME, "does not run; it could start: its addresses are free");
+    let stopped = Finding::ok(NAME, "not running; its addresses are free");
     if taken.is_empty() { vec![stopped] } else { taken }
 }
 
-/// What keeps a program from listening on `address`, the value of `key`.
+/// Returns an error finding if `address`, the value of `key`, cannot be bound.
 pub fn port(protocol: &'static str, key: &'static str, address: SocketAddr) -> Option<Finding> {
     let BindError { reason, way_out, .. } = Bound::bind(protocol, key, address).err()?;
     let what = format!("{key} {address}: {reason}");
     let way_out = match reason.kind() {
-        std::io::ErrorKind::AddrInUse => format!("{way_out}; who it is: sudo ss -ltnp 'sport = :{}'", address.port()),
+        std::io::ErrorKind::AddrInUse => format!("{way_out}; find the process with: sudo ss -ltnp 'sport = :{}'", address.port()),
         _ => way_out,
     };
-    Some(Finding::error("ports", what, "it cannot start", way_out))
+    Some(Finding::error("ports", what, "the process cannot start", way_out))
 }
 
 #[cfg(test)]
@@ -186,7 +184,7 @@ mod tests {
         dead["dead_letters"] = json!(3);
         let found = said(dead);
         assert!(found[1].level == Level::Warning && found[1].what == "lane a: 3 dead letters", "{found:?}");
-        assert!(read("{}").is_err() && read("<html>").unwrap_err().contains("no Tidegate"));
+        assert!(read("{}").is_err() && read("<html>").unwrap_err().contains("not a Tidegate gateway"));
     }
 
     #[test]

@@ -1,14 +1,14 @@
-//! Which of this machine's configurations is meant when none is named.
+//! Finds the installed configuration file when `--config` is not given.
 
 use std::path::{Path, PathBuf};
 
 use tidegate_config::Mode;
 
-/// What the installer and the package put on a machine for one mode.
+/// Paths that the installer and the package create for one mode.
 struct Side {
     mode: Mode,
     config: &'static str,
-    /// There when the service starts with the machine, by systemd or OpenRC.
+    /// Links that exist if the service is enabled in systemd or OpenRC.
     enabled: [&'static str; 2],
 }
 
@@ -31,11 +31,12 @@ const SIDES: &[Side] = &[
     },
 ];
 
-/// The configuration below `root` that is meant, and the other one if it may be that as well. The package makes both.
+/// Returns the installed configuration below `root`, and the other mode's file if the choice is ambiguous. The package
+/// installs both.
 pub fn find(root: &Path, mode: Option<Mode>) -> Option<(PathBuf, Option<PathBuf>)> {
     let is_wanted = |side: &&Side| mode.is_none_or(|mode| mode == side.mode);
     let there: Vec<&Side> = SIDES.iter().filter(is_wanted).filter(|side| root.join(side.config).exists()).collect();
-    // A link may lead to what this user cannot see.
+    // Do not follow the link, because this user may be unable to access its target.
     let is_enabled = |side: &&Side| side.enabled.iter().any(|link| root.join(link).symlink_metadata().is_ok());
     let enabled: Vec<&Side> = there.iter().copied().filter(is_enabled).collect();
     let sides = if enabled.len() == 1 { enabled } else { there };

@@ -1,4 +1,4 @@
-//! The way to Pulsar, step by step: name, network, TLS, token, and then the topics of the lanes.
+//! Checks the connection to Pulsar step by step: DNS, TCP, TLS, authentication, and the lanes' topics.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -15,52 +15,48 @@ use tidegate_pulsar::wire::{Address, Connector, LinkError};
 
 const NAME: &str = "pulsar";
 
-/// Time for each step, so that it can be told which one fails.
+/// Timeout of each step. Separate timeouts show which step fails.
 const STEP_MAX: Duration = Duration::from_secs(4);
 
-const WHY: &str = "events wait on the disk until it is mended; nothing is lost while there is room";
+const WHY: &str = "events wait on disk until the connection works; nothing is lost while there is space";
 
-/// A lane as its topic is looked for.
+/// A lane whose topic is to be checked.
 #[derive(Clone, Debug)]
 pub struct Lane {
-    /// The topic.
     pub topic: String,
-    /// Of a gateway that does not run: what is on its disk.
+    /// The lane's state on disk, if the gateway is stopped.
     pub stopped: Option<Stopped>,
 }
 
-/// A lane of a gateway that does not run.
+/// On-disk state of one lane of a stopped gateway.
 #[derive(Clone, Debug)]
 pub struct Stopped {
-    /// Its stream.
     pub stream: Stream,
-    /// The last sequence that Pulsar has confirmed.
+    /// The last sequence number that Pulsar confirmed.
     pub confirmed: u64,
-    /// Whose data it is.
+    /// The data directory, whose lock shows whether the gateway has started in the meantime.
     pub data_dir: PathBuf,
 }
 
-/// Where Pulsar is.
+/// A Pulsar cluster's service URLs and connection settings.
 #[derive(Clone, Debug)]
 pub struct Way {
-    /// The service URLs.
     pub urls: Vec<String>,
-    /// How to connect.
     pub connector: Connector,
-    /// The cluster's name, which is part of producers' names.
+    /// The cluster's name, which is part of producer names.
     pub cluster: String,
-    /// The section of the configuration that says so: errors name `uplink`.
+    /// The configuration section that holds these settings. It replaces `uplink` in error messages.
     pub section: &'static str,
 }
 
 impl Way {
-    /// Tries every address, and looks for the lanes at the first that lets us in.
+    /// Connects to every URL, and checks the lanes' topics through the first one that works.
     pub async fn look(mut self, lanes: Vec<Lane>) -> Vec<Finding> {
         self.connector.connect_timeout = STEP_MAX;
         let mut findings = join_all(self.urls.iter().map(|url| self.reach(url))).await;
         let works = findings.iter().position(|finding| finding.level == Level::Ok);
         if let Some(url) = works.map(|index| &self.urls[index]) {
-            // They are tried in turn: one is enough, and it is good to know that the others would not help.
+            // The uplink tries the URLs in turn, so one is enough. Failures of the others are only warnings.
             findings = findings.into_iter().map(Finding::milder).collect();
             let lanes = join_all(lanes.iter().map(|lane| self.lane(url, lane))).await;
             findings.extend(lanes.into_iter().flatten());
@@ -73,20 +69,21 @@ impl Way {
         match self.steps(url).await {
             Ok(address) => {
                 let took = begun.elapsed().as_millis();
-                Finding::ok(NAME, format!("{url} ({address}) lets us in, {took} ms"))
+                Finding::ok(NAME, format!("connected to {url} ({address}) in {took} ms"))
             }
             Err(error) => self.said(NAME, &error, WHY),
         }
     }
 
-    /// Name, TCP, and all of it with TLS and the token. Returns the address.
+    /// Resolves the host, opens a TCP connection, then connects with TLS and the token. Returns the resolved IP
+    /// address.
     async fn steps(&self, url: &str) -> Result<String, LinkError> {
         let address = Address::parse(url)?;
         let slow = |step| LinkError::Slow { broker: address.authority(), step, limit: STEP_MAX };
         let nameless = |reason: String| LinkError::Dns { host: address.host.clone(), reason };
         let looked_up = timeout(STEP_MAX, lookup_host((address.host.as_str(), address.port))).await;
         let found: Vec<_> = match looked_up {
-            Err(_) => return Err(nameless("the name server does not answer".to_owned())),
+            Err(_) => return Err(nameless("the DNS server does not respond".to_owned())),
             Ok(found) => found.map_err(|e| nameless(e.to_string()))?.collect(),
         };
         let connect = timeout(STEP_MAX, TcpStream::connect(found.as_slice())).await;
@@ -94,7 +91,7 @@ impl Way {
             .map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))
             .flatten()
             .map_err(|reason| LinkError::Connect { broker: address.authority(), reason })?;
-        let secured = if address.tls { "TLS and Pulsar's greeting" } else { "Pulsar's greeting" };
+        let secured = if address.tls { "the TLS and Pulsar handshakes" } else { "the Pulsar handshake" };
         match self.connector.connect(&address, None).await {
             Ok(_) => Ok(found.first().map_or_else(String::new, |first| first.ip().to_string())),
             Err(LinkError::Slow { .. }) => Err(slow(secured)),
@@ -105,21 +102,22 @@ impl Way {
     async fn lane(&self, url: &str, lane: &Lane) -> Vec<Finding> {
         let topic = lane.topic.trim_start_matches("persistent://");
         let missing = "tidegate provision --config cloud.toml";
-        let why = "events of this lane wait on the disk";
+        let why = "this lane's events wait on disk";
         match look::topic(&self.connector, url, &lane.topic).await {
             Err(error) => return vec![self.said("topics", &error, why)],
             Ok(0) => {
                 let what =
-                    format!("{topic} does not exist, or was not made by tidegate provision: it has no partitions");
-                let why = "what is sent there may be kept by nobody: provision gives it retention and the cloud's subscription";
+                    format!("{topic} has no partitions: it does not exist, or was not created by tidegate provision");
+                let why = "Pulsar may discard events sent to this topic, because provisioning sets up its retention and \
+                     the cloud's subscription";
                 return vec![Finding::warning("topics", what, why, missing)];
             }
             Ok(_) => {}
         }
-        // It may have been started in the meantime: its name is its own.
+        // Check again: if the gateway has started in the meantime, its producer name must not be used.
         let stopped = lane.stopped.as_ref().filter(|lane| Presence::of(&lane.data_dir) == Presence::Stopped);
         let Some(Stopped { stream, confirmed, .. }) = stopped else {
-            return vec![Finding::ok("topics", format!("{topic} is there"))];
+            return vec![Finding::ok("topics", format!("{topic} exists"))];
         };
         let producer = stream.producer(&self.cluster);
         vec![match look::producer(&self.connector, url, &lane.topic, &producer).await {
@@ -128,7 +126,7 @@ impl Way {
         }]
     }
 
-    /// Errors of the link name the keys of an edge.
+    /// Converts a link error to a finding. Link errors name `uplink` keys, which are rewritten for other sections.
     fn said(&self, check: &'static str, error: &impl ToString, why: &str) -> Finding {
         let text = match self.section {
             "uplink" => error.to_string(),
@@ -137,23 +135,24 @@ impl Way {
                 .replace("uplink.pulsar", &format!("{section}.service"))
                 .replace("uplink.", &format!("{section}.")),
         };
-        Finding::said(check, &text, why, "see the broker's log")
+        Finding::said(check, &text, why, "check the broker's log")
     }
 }
 
-/// Pulsar remembers what it has taken of a producer while deduplication is on (`uplink::resume` finds it out the same way).
+/// Infers whether deduplication is on. Pulsar remembers a producer's last sequence ID only while it is
+/// (`uplink::resume` relies on this too).
 fn remembered(topic: &str, last: Option<u64>, confirmed: u64) -> Finding {
     match last {
         Some(last) => {
-            Finding::ok("topics", format!("{topic} is there; deduplication is on (it remembers event {last})"))
+            Finding::ok("topics", format!("{topic} exists; deduplication is on (last sequence number {last})"))
         }
         None if confirmed == 0 => {
-            Finding::ok("topics", format!("{topic} is there; whether deduplication is on shows with the first event"))
+            Finding::ok("topics", format!("{topic} exists; deduplication cannot be checked before the first event"))
         }
         None => {
             let namespace = topic.rsplit_once('/').map_or(topic, |(namespace, _)| namespace);
-            let what = format!("{topic}: deduplication is off, or the broker has forgotten this gateway");
-            let why = "after a disruption events are stored twice";
+            let what = format!("{topic}: deduplication is off, or the broker has lost this gateway's producer state");
+            let why = "events may be stored twice after a connection failure";
             let way_out =
                 format!("tidegate provision, or pulsar-admin namespaces set-deduplication {namespace} --enable");
             Finding::error("topics", what, why, way_out)
@@ -185,7 +184,7 @@ mod tests {
         let lane = Lane { topic: "persistent://t/telemetry/a".into(), stopped: None };
         let found = way(&[&url, "pulsar://no.such.name.invalid"], "pulsar").look(vec![lane]).await;
         assert_eq!(found.len(), 2, "nobody is there to be asked for lanes: {found:?}");
-        assert!(found[0].way_out.contains("check that Pulsar runs there"), "{found:?}");
+        assert!(found[0].way_out.contains("check that Pulsar is running there"), "{found:?}");
         assert!(found[1].way_out.contains("check pulsar.service and this machine's DNS"), "{found:?}");
     }
 

@@ -1,4 +1,4 @@
-//! Whether the machine has enough for what the configuration allows: open files, memory.
+//! Checks that the machine's open file limit and memory are sufficient for the configuration.
 
 use super::finding::Finding;
 use tidegate_common::sys::limits::open_files_max;
@@ -6,10 +6,10 @@ use tidegate_common::sys::machine::Memory;
 use tidegate_config::EdgeConfig;
 use tidegate_edge::ingest::mqtt::memory_bytes_max;
 
-/// Less than this is left for everybody: the kernel begins to end programs.
+/// Available memory, in bytes, below which the kernel's OOM killer becomes a risk.
 const AVAILABLE_MIN: u64 = 48 << 20;
 
-/// Compares; `pid`: the running gateway, whose limits count.
+/// Compares the configured limits with the machine's. `pid` is the running gateway, whose open file limit applies.
 pub fn look(config: &EdgeConfig, pid: Option<u32>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let connections = (config.http.max_connections + config.mqtt.max_connections) as u64;
@@ -21,11 +21,11 @@ pub fn look(config: &EdgeConfig, pid: Option<u32>) -> Vec<Finding> {
 fn files(connections: u64, limit: u64, running: bool) -> Finding {
     let name = "open files";
     if limit > connections {
-        return Finding::ok(name, format!("{limit} may be open, {connections} connections are configured"));
+        return Finding::ok(name, format!("the limit is {limit} open files, for {connections} configured connections"));
     }
-    let whose = if running { "the gateway" } else { "a program started here" };
-    let what = format!("{whose} may open {limit} files, and {connections} connections are configured");
-    let why = "fewer devices than that can be connected at once";
+    let whose = if running { "the gateway" } else { "a process started from this shell" };
+    let what = format!("{whose} can open only {limit} files, but {connections} connections are configured");
+    let why = "fewer devices than configured can be connected at the same time";
     let way_out =
         "systemctl edit tidegate-edge: LimitNOFILE=65536 (in a shell: ulimit -Hn), or lower http.max_connections";
     Finding::warning(name, what, why, way_out)
@@ -36,17 +36,17 @@ fn room(memory: Memory, clients_max: u64) -> Finding {
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
     let (total, available) = (mib(memory.total), mib(memory.available));
     if memory.available < AVAILABLE_MIN {
-        let what = format!("{available} of {total} are left");
-        let why = "the kernel ends programs when nothing is left, the gateway among them";
-        return Finding::error(name, what, why, "stop what is not needed: ps aux --sort=-rss | head");
+        let what = format!("only {available} of {total} available");
+        let why = "when memory runs out, the kernel kills processes, possibly the gateway";
+        return Finding::error(name, what, why, "stop unneeded processes; find them with: ps aux --sort=-rss | head");
     }
     if clients_max > memory.total / 4 * 3 {
-        let what = format!("MQTT clients can make the gateway hold {}, and the machine has {total}", mib(clients_max));
-        let why = "only clients that want to harm get so far; then the gateway is ended and started again";
-        let way_out = "lower mqtt.max_total_bytes and mqtt.max_connections; tidegate check tells the sum";
+        let what = format!("MQTT clients can make the gateway use {}, but the machine has only {total}", mib(clients_max));
+        let why = "hostile clients could exhaust the memory, so that the gateway is killed and restarted";
+        let way_out = "lower mqtt.max_total_bytes and mqtt.max_connections; `tidegate check` shows the total";
         return Finding::warning(name, what, why, way_out);
     }
-    Finding::ok(name, format!("{available} of {total} are left"))
+    Finding::ok(name, format!("{available} of {total} available"))
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! `tidegate doctor`: what is wrong with this gateway or cloud process, why it matters, and what to do.
+//! `tidegate doctor`: diagnoses a gateway or cloud process, and explains each problem and its remedy.
 //!
-//! It looks, and changes nothing that lasts: a few small files in the data directory, gone at once, and connections to Pulsar.
-//! While a gateway runs, its outbox is not touched, no producer of its name is opened, and it is asked itself.
-//! Checks know nothing of each other and run side by side; each has its time.
+//! It makes no lasting changes: it only writes a few temporary files in the data directory and connects to Pulsar.
+//! While a gateway is running, the doctor queries its status, and neither opens its outbox nor uses its producer name.
+//! Checks are independent and run concurrently, each with a timeout.
 
 mod check;
 mod clock;
@@ -35,52 +35,50 @@ use tidegate_config::mode::{self, Loaded};
 use tidegate_config::{CloudConfig, ConfigErrors, Env, Mode, OwnFile, Warning};
 
 pub const AFTER: &str = "\
-Without --config it looks at what the installer has put there: /etc/tidegate/edge.toml or /etc/tidegate/cloud.toml, of both that
-whose service is enabled; without either at the defaults. Variables of the service are read from the file beside it (edge.env,
-cloud.env). As root it sees more.
+Without --config, it checks the installed configuration: /etc/tidegate/edge.toml or /etc/tidegate/cloud.toml. If both
+exist, it uses the one whose service is enabled; if neither exists, the defaults. The service's variables are read from
+edge.env or cloud.env in the same directory. Some checks require root.
 
   sudo tidegate doctor
   sudo tidegate doctor --json | jq '.findings[] | select(.level != \"ok\")'
 
-Takes 15 s at most, also without a network. It may be run at any time, beside the running gateway too.
+It takes at most 15 s, even without a network, and is safe to run while the gateway is running.
 
-Exit codes: 0 nothing is broken (there may be warnings), 1 something is, 64 command line.";
+Exit codes: 0 no errors (there may be warnings); 1 errors were found; 64 invalid command line.";
 
-/// Exit code: something is wrong with what was looked at.
+/// Exit code when at least one check reports an error.
 const EXIT_ILL: u8 = 1;
 
-/// What to look at, and how to print.
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub struct DoctorArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// It is an edge's file, if its sections do not tell
+    /// Treat the file as an edge configuration if its sections are ambiguous
     #[arg(long, conflicts_with = "cloud")]
     edge: bool,
-    /// It is a cloud process' file, if its sections do not tell
+    /// Treat the file as a cloud configuration if its sections are ambiguous
     #[arg(long)]
     cloud: bool,
-    /// Print JSON
+    /// Print the findings as JSON
     #[arg(long)]
     json: bool,
 }
 
-/// What was found.
 pub struct Report {
-    /// What was looked at, in words.
+    /// Heading that names the checked configuration file and its mode.
     pub of: String,
-    /// In the order of the checks.
+    /// Results in the order of the checks.
     pub findings: Vec<Finding>,
 }
 
 impl Report {
-    /// Nothing is broken.
+    /// Returns `true` if no finding is an error.
     pub fn is_healthy(&self) -> bool {
         self.findings.iter().all(|finding| finding.level < Level::Error)
     }
 
-    /// As JSON, for `--json`.
+    /// Formats the report for `--json`.
     pub fn json(&self) -> String {
         let findings = &self.findings;
         let all = json!({ "healthy": self.is_healthy(), "of": self.of, "version": env!("CARGO_PKG_VERSION"), "findings": findings });
@@ -99,21 +97,21 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ILL) }
 }
 
-/// The configuration that is looked at.
+/// The configuration to diagnose, with its environment variables.
 pub struct Subject {
-    /// Its file; `None`: the defaults.
+    /// The configuration file, or `None` for the defaults.
     pub file: Option<PathBuf>,
-    /// The environment that counts for it: this process's, and that of the service.
+    /// Environment variables of this process and of the service.
     pub env: Env,
     mode: Option<Mode>,
-    /// What may have been meant as well.
+    /// The other installed configuration, if the choice was ambiguous.
     other: Option<PathBuf>,
-    /// Why the service's variables are not known.
+    /// Set if the configuration or the service's environment file is unreadable.
     unread: Option<Finding>,
 }
 
 impl Subject {
-    /// What was named, or else what is installed.
+    /// Uses the `given` file, or else the installed configuration.
     pub fn of(given: Option<&Path>, mode: Option<Mode>) -> Self {
         let named = given.map(|file| (file.to_owned(), None));
         let (file, other) = named.or_else(|| installed::find(Path::new("/"), mode)).unzip();
@@ -122,17 +120,17 @@ impl Subject {
         if let Some(path) = file.as_deref()
             && File::open(path).is_err_and(|e| e.kind() == io::ErrorKind::PermissionDenied)
         {
-            let why = "what the gateway runs with cannot be looked at";
-            let what = format!("{} may not be read by this user", path.display());
+            let why = "the gateway's configuration cannot be checked";
+            let what = format!("this user has no permission to read {}", path.display());
             unread = Some(Finding::error("configuration", what, why, "run this command with sudo"));
         } else if let Some(Err(what)) = file.as_deref().map(|file| env.add_service_of(file)) {
-            let why = "the service has variables from there, perhaps its token: what follows may be wrong without them";
+            let why = "the service's variables, possibly including its token, are missing, so the findings below may be \
+                 wrong";
             unread = Some(Finding::warning("configuration", what, why, "run this command with sudo"));
         }
         Self { file, env, mode, other: other.flatten(), unread }
     }
 
-    /// The configuration.
     pub fn load(&self) -> Result<(Loaded, Vec<Warning>), ConfigErrors> {
         let defaults = |own: OwnFile| {
             let warnings = own.warnings().to_vec();
@@ -145,16 +143,16 @@ impl Subject {
             (None, _) => OwnFile::load(None, self.env.clone()).map(defaults),
             (Some(path), mode) => match mode::load(path, mode, &self.env)? {
                 Some(loaded) => Ok(loaded),
-                // Nothing in it tells: then hardly anything in it matters.
+                // The sections fit either mode, so the file sets almost nothing and the choice hardly matters.
                 None => OwnFile::load(Some(path), self.env.clone()).map(defaults),
             },
         }
     }
 
-    /// Which other configuration was not looked at, and how to look at it.
+    /// Returns a hint about the other installed configuration, if there is one.
     pub fn note(&self) -> Option<String> {
         let other = self.other.as_ref()?.display();
-        Some(format!("{other} is there as well: --config {other} looks at that"))
+        Some(format!("{other} is also installed; select it with --config {other}"))
     }
 
     fn name(&self) -> String {
@@ -162,7 +160,7 @@ impl Subject {
     }
 }
 
-/// Looks at everything, in bounded time.
+/// Runs all checks for `subject`, each with a timeout.
 pub fn examine(subject: &Subject) -> Report {
     let report = look(subject);
     match subject.note() {
@@ -175,19 +173,19 @@ fn look(subject: &Subject) -> Report {
     let name = subject.name();
     let mut findings: Vec<Finding> = subject.unread.iter().cloned().collect();
     let (of, checks) = match subject.load() {
-        // That was said.
+        // The unreadable file has already been reported.
         Err(_) if findings.iter().any(|finding| finding.level == Level::Error) => return Report { of: name, findings },
         Err(errors) => {
-            let why = "nothing starts with it; a gateway that runs goes on with what it read before";
+            let why = "the process cannot start with this configuration; a running gateway keeps its previous one";
             findings.extend(errors.problems().iter().map(|problem| {
-                let way_out = format!("correct it, then: tidegate check {name}");
+                let way_out = format!("fix the error, then run: tidegate check {name}");
                 Finding::error("configuration", problem.to_string(), why, way_out)
             }));
             return Report { of: name, findings };
         }
         Ok((loaded, warnings)) => {
             findings.extend(warnings.iter().map(|warning| {
-                Finding::warning("configuration", warning.to_string(), "it has not the effect that was meant", "")
+                Finding::warning("configuration", warning.to_string(), "the setting does not have the intended effect", "")
             }));
             match loaded {
                 Loaded::Edge(own) => {
@@ -197,12 +195,12 @@ fn look(subject: &Subject) -> Report {
                 Loaded::Cloud(config) => (format!("{name}: cloud"), cloud::checks(*config, subject)),
                 #[cfg(not(feature = "cloud"))]
                 Loaded::Cloud(_) => {
-                    let what = "this program is for gateways alone: it was built without \"tidegate cloud\"";
+                    let what = "this binary is for gateways only: it was built without `tidegate cloud`";
                     findings.push(Finding::error(
                         "configuration",
                         what,
-                        "no cloud process starts with it",
-                        "install the whole program",
+                        "this binary cannot run a cloud configuration",
+                        "install a binary that was built with the cloud feature",
                     ));
                     (format!("{name}: cloud"), Vec::new())
                 }
@@ -210,7 +208,7 @@ fn look(subject: &Subject) -> Report {
         }
     };
     if findings.is_empty() {
-        findings.push(Finding::ok("configuration", "no mistake in it"));
+        findings.push(Finding::ok("configuration", "no errors"));
     }
     findings.extend(Check::all(checks));
     Report { of, findings }

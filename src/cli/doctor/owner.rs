@@ -1,4 +1,4 @@
-//! Who owns the data, and whether the service may read the files that its configuration names.
+//! Checks the ownership of the data directory, and that the service can read the files in its configuration.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -10,27 +10,25 @@ use super::finding::Finding;
 
 const NAME: &str = "permissions";
 
-/// Most files of the data that are looked at; a fault shows in the first ones.
+/// Maximum number of data files whose owner is checked. A wrong owner normally shows among the first ones.
 const FILES_MAX: usize = 20_000;
 
-/// A file that the configuration names.
+/// A file that a configuration key refers to.
 pub struct Named {
-    /// The key that names it.
     pub key: &'static str,
-    /// The file.
     pub path: PathBuf,
-    /// Nobody else may read it.
+    /// Whether the file holds a secret and must not be world-readable.
     pub secret: bool,
 }
 
 impl Named {
-    /// The file of `key`, if that is set.
+    /// Returns `None` if the key is not set.
     pub fn of(key: &'static str, path: Option<&PathBuf>, secret: bool) -> Option<Self> {
         path.map(|path| Self { key, path: path.clone(), secret })
     }
 }
 
-/// Who runs the service: the owner of its data. Groups besides the first are not known.
+/// The service's user, taken to be the owner of the data directory. Supplementary groups are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct User {
     uid: u32,
@@ -48,7 +46,7 @@ impl User {
         mode & bit != 0
     }
 
-    /// The first thing on the way to `path` that this user may not pass, or the file itself.
+    /// Returns the first directory on `path` that this user cannot enter, or the file itself if it is unreadable.
     fn stopped_at(self, path: &Path) -> io::Result<Option<PathBuf>> {
         let whole = fs::canonicalize(path)?;
         for place in whole.ancestors().skip(1).collect::<Vec<_>>().into_iter().rev() {
@@ -60,52 +58,52 @@ impl User {
     }
 }
 
-/// Looks at the owner of `data`, and at `files` through his eyes.
+/// Checks the ownership and mode of `data`, and that its owner can read `files`.
 pub fn look(data: &Path, files: &[Named]) -> Vec<Finding> {
     let Ok(meta) = fs::metadata(data) else {
-        let what = format!("{} is not there yet: it is made at the first start", data.display());
+        let what = format!("{} does not exist yet; it is created at the first start", data.display());
         return vec![Finding::ok(NAME, what)];
     };
     if !meta.is_dir() {
-        return Vec::new(); // the check of the disk says so
+        return Vec::new(); // reported by the disk check
     }
     let user = User { uid: meta.uid(), gid: meta.gid() };
     let mut findings = Vec::new();
     findings.extend(strangers(data, user));
     if meta.mode() & 0o007 != 0 && !is_shut_above(data) {
-        let what = format!("{} is open to every user of this machine ({:o})", data.display(), meta.mode() & 0o777);
-        let why = "it holds events, and on a gateway the key that its reports are signed with";
+        let what = format!("{} is accessible to all users (mode {:o})", data.display(), meta.mode() & 0o777);
+        let why = "the directory holds events and, on a gateway, the key that signs its reports";
         findings.push(Finding::warning(NAME, what, why, format!("sudo chmod o= {}", data.display())));
     }
     findings.extend(files.iter().filter_map(|file| readable(file, user)));
     if findings.is_empty() {
-        findings.push(Finding::ok(NAME, format!("{} and all of it belong to {}", data.display(), name(user.uid))));
+        findings.push(Finding::ok(NAME, format!("{} and its contents belong to {}", data.display(), name(user.uid))));
     }
     findings
 }
 
-/// Whether a directory further up keeps everybody else out.
+/// Returns `true` if a parent directory already denies access to other users.
 fn is_shut_above(data: &Path) -> bool {
     let stranger = User { uid: u32::MAX, gid: u32::MAX };
     let Ok(whole) = fs::canonicalize(data) else { return false };
     matches!(stranger.stopped_at(&whole), Ok(Some(place)) if place != whole)
 }
 
-/// Somebody has run a command on the data as root: the service cannot write what that made.
+/// Finds a file with a different owner, which the service cannot write. Running a command as root can leave such files.
 fn strangers(data: &Path, user: User) -> Option<Finding> {
     let (mut open, mut seen) = (vec![data.to_owned()], 0);
     while let Some(dir) = open.pop() {
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             seen += 1;
-            // The check of the disk makes it meanwhile, as whoever runs the doctor.
+            // The disk check creates this directory concurrently, as the user who runs the doctor.
             if dir == data && entry.file_name().to_string_lossy().starts_with(BENCH) {
                 continue;
             }
             let Ok(meta) = entry.metadata() else { continue };
             if meta.uid() != user.uid && user.uid != 0 {
                 let (path, data) = (entry.path(), data.display());
-                let what = format!("{} belongs to {}, {data} to {}", path.display(), name(meta.uid()), name(user.uid));
-                let why = "the service cannot write there: it fails to start, or refuses events";
+                let what = format!("{} belongs to {}, but {data} belongs to {}", path.display(), name(meta.uid()), name(user.uid));
+                let why = "the service cannot write to it, so it fails to start or rejects events";
                 let way_out = format!("sudo chown -R {}: {data}", name(user.uid));
                 return Some(Finding::error(NAME, what, why, way_out));
             }
@@ -124,31 +122,31 @@ fn readable(file: &Named, user: User) -> Option<Finding> {
     let (key, path) = (file.key, file.path.display());
     let stopped = match user.stopped_at(&file.path) {
         Ok(stopped) => stopped,
-        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return None, // we may not look; as root we may
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return None, // only root can check this file
         Err(e) => {
             let what = format!("{key} {path}: {e}");
             return Some(Finding::error(
                 NAME,
                 what,
-                "the service cannot use it",
-                format!("put it there, or correct {key}"),
+                "the service cannot use this file",
+                format!("create the file, or correct {key}"),
             ));
         }
     };
     if let Some(place) = stopped {
         let who = name(user.uid);
-        let what = format!("{key} {path}: the service's user {who} may not read {}", place.display());
+        let what = format!("{key} {path}: the service's user {who} cannot read {}", place.display());
         let way_out = format!("sudo chgrp {who} {0} && sudo chmod g+rX {0}", place.display());
-        return Some(Finding::error(NAME, what, "the service cannot use it", way_out));
+        return Some(Finding::error(NAME, what, "the service cannot use this file", way_out));
     }
     let mode = fs::metadata(&file.path).ok()?.mode();
     (file.secret && mode & 0o004 != 0).then(|| {
-        let what = format!("{key} {path} can be read by every user of this machine");
-        Finding::warning(NAME, what, "it holds a secret", format!("sudo chmod o= {path}"))
+        let what = format!("{key} {path} is readable by all users");
+        Finding::warning(NAME, what, "the file holds a secret", format!("sudo chmod o= {path}"))
     })
 }
 
-/// The user's name, or his number.
+/// Returns the user's name from `/etc/passwd`, or else the numeric ID.
 fn name(uid: u32) -> String {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let mut lines = users.lines().filter_map(|line| {
@@ -211,7 +209,7 @@ mod tests {
         chmod(&token, 0o644);
         chmod(dir.path(), 0o755);
         let found = look(dir.path(), &[named("token"), named("no")]);
-        let words = ["is open to every user", "can be read by every user", "uplink.token_file"];
+        let words = ["is accessible to all users", "is readable by all users", "uplink.token_file"];
         assert_eq!(found.len(), 3, "{found:?}");
         for (finding, words) in found.iter().zip(words) {
             assert!(finding.what.contains(words), "{found:?}");

@@ -1,4 +1,4 @@
-//! Certificates, keys, tokens: readable, a pair, a chain, and how long they still count.
+//! Checks certificates, keys and tokens: that they are readable, match each other, form a chain and have not expired.
 
 use std::path::Path;
 
@@ -12,23 +12,23 @@ use tidegate_pulsar::credentials::{self, Credentials};
 
 const DAY_S: i64 = 86_400;
 
-/// A token that ends within so many days is worth a word.
+/// Number of days before a token's expiry from which the doctor warns.
 const TOKEN_DAYS: i64 = 14;
 
-/// What devices see and show: the files of `[tls]` and `[identity]`.
+/// Checks the files of `[tls]` and `[identity]`, which device connections depend on.
 pub fn devices(config: &EdgeConfig, clock: &Clock) -> Vec<Finding> {
     let (name, tls) = ("devices", &config.tls);
     let mut files = files_of(config);
     if tls.certificate_file.is_some() {
-        // What has ended is told below.
+        // Expired certificates are reported below.
         files.wrong.extend(server::check(tls, clock).err().map(|e| e.to_string()));
     }
-    let why = "devices cannot come in as configured";
+    let why = "devices cannot connect as configured";
     let mut findings: Vec<Finding> =
         files.wrong.iter().map(|wrong| Finding::said(name, wrong, why, "tidegate check FILE")).collect();
     findings.extend(files.doubtful.iter().map(|text| {
-        let (what, way_out) = text.split_once(": ").unwrap_or((text, ""));
-        Finding::warning(name, what, "nobody can come in", way_out)
+        let (what, way_out) = text.split_once("; ").unwrap_or((text, ""));
+        Finding::warning(name, what, "no device can authenticate", way_out)
     }));
     let shown = [("tls.certificate_file", &tls.certificate_file), ("tls.client_ca_file", &tls.client_ca_file)];
     for (key, file) in shown {
@@ -38,7 +38,7 @@ pub fn devices(config: &EdgeConfig, clock: &Clock) -> Vec<Finding> {
     findings
 }
 
-/// One file with certificates. What cannot be read is found where it is used.
+/// Checks the chain order and expiry of a certificate file. Unreadable files are reported by other checks.
 pub fn certificate(key: &str, file: &Path, clock: &Clock) -> Vec<Finding> {
     let name = "certificates";
     let Ok(chain) = certificates::read(file) else { return Vec::new() };
@@ -46,48 +46,49 @@ pub fn certificate(key: &str, file: &Path, clock: &Clock) -> Vec<Finding> {
     let now_s = clock.unix_ms() / 1000;
     let path = file.display();
     let renew = match key {
-        "tls.certificate_file" => "put a new one in its place (tidegate keys server --help); no restart is needed",
-        "uplink.certificate_file" => "put a new one in its place; no restart is needed",
-        _ => "put the authority's new certificate in its place; no restart is needed",
+        "tls.certificate_file" => "replace the certificate (see `tidegate keys server --help`); no restart is needed",
+        "uplink.certificate_file" => "replace the certificate; no restart is needed",
+        _ => "replace it with the new CA certificate; no restart is needed",
     };
     let mut findings = Vec::new();
     if let Some(place) = certificates::broken_at(&chain).filter(|_| key == "tls.certificate_file") {
-        let what = format!("{key} {path}: certificate {place} was not signed by the one behind it");
-        let way_out = "write the gateway's certificate first, then the one that signed it, and so on";
-        findings.push(Finding::warning(name, what, "some devices cannot verify it", way_out));
+        let what = format!("{key} {path}: certificate {place} is not signed by the next one in the file");
+        let way_out = "put the gateway's certificate first, followed by its issuer, and so on";
+        findings.push(Finding::warning(name, what, "some devices cannot verify the chain", way_out));
     }
     findings.push(match (expiry.trouble(now_s), expiry.urgency(now_s)) {
         (Some(trouble), _) => {
             let what = trouble.split("; ").next().unwrap_or_default().to_owned();
-            Finding::error(name, format!("{key}: {what}"), "whoever verifies it refuses the connection", renew)
+            Finding::error(name, format!("{key}: {what}"), "peers that verify the certificate refuse the connection", renew)
         }
         (None, 0) => Finding::ok(name, format!("{key} {path}: {} days left", expiry.days_left(now_s))),
         (None, _) => {
-            let what = format!("{key} {path} ends in {} days", expiry.days_left(now_s));
-            Finding::warning(name, what, "from then on connections are refused", renew)
+            let what = format!("{key} {path} expires in {} days", expiry.days_left(now_s));
+            Finding::warning(name, what, "connections will be refused after it expires", renew)
         }
     });
     findings
 }
 
-/// The token for Pulsar; `section` is the one of the configuration that has its keys.
+/// Checks that the Pulsar token is readable and has not expired. `section` is the configuration section that sets it.
 pub fn token(credentials: &Credentials, section: &str, clock: &Clock) -> Option<Finding> {
     let name = "token";
     let shown = match credentials.token_blocking() {
         Ok(shown) => shown?,
         Err(e) => {
-            let why = "Pulsar lets nobody in without it, unless it lets everybody in";
-            let way_out = format!("put the token there, or correct {section}.{}", e.key());
+            let why = "Pulsar denies connections without a token, unless authentication is off";
+            let way_out = format!("provide the token, or correct {section}.{}", e.key());
             return Some(Finding::error(name, e.to_string(), why, way_out));
         }
     };
-    let Some(end_s) = credentials::end_s(&shown) else { return Some(Finding::ok(name, "there; it names no end")) };
+    let Some(end_s) = credentials::end_s(&shown) else { return Some(Finding::ok(name, "present, without an expiry date")) };
     let left = (end_s - clock.unix_ms() / 1000).div_euclid(DAY_S);
     let renew =
-        format!("get a new one from who runs Pulsar, and put it into {section}.token_file: no restart is needed");
+        format!("get a new token from your Pulsar administrator and write it to {section}.token_file; no restart is \
+             needed");
     Some(match left {
-        ..0 => Finding::error(name, format!("it has expired {} days ago", -left), "Pulsar refuses it", renew),
-        0..TOKEN_DAYS => Finding::warning(name, format!("it expires in {left} days"), "then Pulsar refuses it", renew),
+        ..0 => Finding::error(name, format!("the token expired {} days ago", -left), "Pulsar rejects expired tokens", renew),
+        0..TOKEN_DAYS => Finding::warning(name, format!("the token expires in {left} days"), "Pulsar rejects expired tokens", renew),
         _ => Finding::ok(name, format!("{left} days left")),
     })
 }

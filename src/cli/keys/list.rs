@@ -1,4 +1,4 @@
-//! `tidegate keys list`: the certificates in a directory, and when they end.
+//! `tidegate keys list`: lists the certificates in a directory with their expiry dates.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use super::failed_to_read;
 use crate::CliError;
 use tidegate_common::security::certificates::Expiry;
 
-/// One line for each `.pem` in `dir`, by name.
+/// Formats a table with one row per `.pem` certificate in `dir`, sorted by file name.
 pub fn list(dir: &Path, now_s: i64) -> Result<String, CliError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(|e| failed_to_read(dir, &e))? {
@@ -26,7 +26,7 @@ pub fn list(dir: &Path, now_s: i64) -> Result<String, CliError> {
         .collect();
     if rows.is_empty() {
         let dir = dir.display();
-        return Err(CliError::usage(format!("no certificate in {dir}: tidegate keys server --dir {dir} --name HOST")));
+        return Err(CliError::usage(format!("no certificates in {dir}; create one with `tidegate keys server --dir {dir} --name HOST`")));
     }
     let width = rows.iter().map(|row| row.file.chars().count()).max().unwrap_or(0).max(4);
     let mut out = format!("{:width$}  {:9}  {:10}  {:>9}  subject", "file", "kind", "until", "days left");
@@ -44,14 +44,14 @@ struct Row {
     subject: String,
 }
 
-/// `None`: the file holds no certificate.
+/// Returns `None` if the file does not contain a certificate.
 fn row(path: &Path, name: &Path, now_s: i64) -> Option<Row> {
     let der = CertificateDer::from_pem_file(path).ok()?;
     let expiry = Expiry::of(path, std::slice::from_ref(&der))?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
     let usage = certificate.extended_key_usage().ok().flatten();
     let kind = match usage.map(|usage| (usage.value.server_auth, usage.value.client_auth)) {
-        _ if certificate.is_ca() => "authority",
+        _ if certificate.is_ca() => "CA",
         Some((true, _)) => "server",
         Some((_, true)) => "device",
         _ => "other",
@@ -62,7 +62,7 @@ fn row(path: &Path, name: &Path, now_s: i64) -> Option<Row> {
         kind,
         until: until.format("%Y-%m-%d").to_string(),
         days: expiry.days_left(now_s),
-        // Control characters of somebody else's certificate are not for a terminal.
+        // A third-party certificate may contain control characters, which must not reach the terminal.
         subject: certificate.subject().to_string().replace(char::is_control, "?"),
     })
 }

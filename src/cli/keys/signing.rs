@@ -1,4 +1,4 @@
-//! `tidegate keys signing`: a secret key in a file that only its owner can read, and its public text.
+//! `tidegate keys signing`: writes a new secret key to a file that only its owner can read, and prints the public key.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -15,36 +15,35 @@ use tidegate_fleet::artefact::SecretKey;
 use tidegate_fleet::artefact::keys::SEED_BYTES;
 
 pub(super) const AFTER: &str = "\
-There are three kinds of keys, each for one thing:
-  artefact    signs documents; its secret is an operator's, and the cloud must not have it
-  controller  signs assignments, which gateway runs which document; its secret is the cloud's
-  root        signs keyrings, which add and revoke the others; its secret lies in a safe
+Each key has one of three roles:
+  artifact    signs documents; an operator keeps it, and the cloud must not have it
+  controller  signs assignments, which say which gateway runs which document; the cloud keeps it
+  root        signs keyrings, which add and revoke the other keys; keep it in a safe
 
-Have two root keys in every gateway's file from the start, so that one can revoke the other without a visit.
+Configure two root keys on every gateway from the start, so that one can revoke the other remotely.
 
   tidegate keys signing anna.key
   tidegate config sign press.toml --key anna.key --version 1 --out press.signed
 
-The file is PKCS#8 in PEM and belongs to the owner of its directory, who alone can read it. A file that is there is never overwritten.";
+The file is PKCS#8 in PEM format. It belongs to the owner of its directory, and only that user can read it. An existing
+file is never overwritten.";
 
-/// What a key is for.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Role {
-    /// Signs documents
-    Artefact,
-    /// Signs assignments
+    /// Signs configuration documents and model manifests
+    Artifact,
+    /// Signs the assignments that the cloud sends to gateways
     Controller,
-    /// Signs keyrings
+    /// Signs keyrings, which add and revoke the other keys
     Root,
 }
 
-/// Where to, and what for.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// File for the secret key; must not be there yet
+    /// File for the secret key; must not exist yet
     file: PathBuf,
-    /// What the key is for
-    #[arg(long, value_enum, default_value_t = Role::Artefact)]
+    /// Role of the key, which determines what it may sign
+    #[arg(long, value_enum, default_value_t = Role::Artifact)]
     role: Role,
 }
 
@@ -52,18 +51,18 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let mut seed = Zeroizing::new([0_u8; SEED_BYTES]);
     SystemRandom::new()
         .fill(seed.as_mut())
-        .map_err(|_| CliError::temporary("this machine gives no random numbers now; try again"))?;
+        .map_err(|_| CliError::temporary("the system's random number generator is unavailable; try again"))?;
     let key = SecretKey::from_seed(&seed).map_err(CliError::internal)?;
     write_new(args, SecretKey::pem_of_seed(&seed).as_bytes())?;
     let public = key.public();
     let (setting, signs) = match args.role {
-        Role::Artefact => ("artefact_keys", "documents"),
+        Role::Artifact => ("artifact_keys", "documents"),
         Role::Controller => ("controller_keys", "assignments"),
-        Role::Root => ("roots", "keyrings"),
+        Role::Root => ("root_keys", "keyrings"),
     };
     Ok(format!(
-        "Made {}, which signs {signs}. Keep it secret, and a copy of it safe.\n\npublic key  {public}\nkey id      {}\n\n\
-         Gateways that shall trust it have it in edge.toml:\n\n[downlink]\n{setting} = [\"{public}\"]\n",
+        "Created {}, which signs {signs}. Keep it secret, and back it up.\n\npublic key  {public}\nkey id      {}\n\n\
+         To make a gateway trust it, set in edge.toml:\n\n[downlink]\n{setting} = [\"{public}\"]\n",
         args.file.display(),
         public.id(),
     ))
@@ -75,16 +74,16 @@ fn write_new(args: &Args, pem: &[u8]) -> Result<(), CliError> {
         .kind()
     {
         std::io::ErrorKind::AlreadyExists => {
-            CliError::usage(format!("{name}: is there already, and a key is never overwritten; name another file"))
+            CliError::usage(format!("{name} already exists, and keys are never overwritten; choose another file name"))
         }
-        std::io::ErrorKind::NotFound => CliError::usage(format!("{name}: there is no such directory; make it first")),
-        _ => CliError::temporary(format!("{name}: cannot be written: {e}")),
+        std::io::ErrorKind::NotFound => CliError::usage(format!("the directory of {name} does not exist; create it first")),
+        _ => CliError::temporary(format!("cannot write {name}: {e}")),
     })?;
-    // Made by root in the service's directory, it is the service's to read.
+    // If root creates the key in the service's directory, the service must still be able to read it.
     let given = files::give_to_owner_of_dir(&file, &args.file);
     given.and_then(|()| file.write_all(pem)).and_then(|()| file.sync_all()).map_err(|e| {
-        // Half a key would be in the way of the next attempt.
+        // A partial file would block the next attempt.
         let _ = std::fs::remove_file(&args.file);
-        CliError::temporary(format!("{name}: cannot be written: {e}"))
+        CliError::temporary(format!("cannot write {name}: {e}"))
     })
 }

@@ -1,4 +1,4 @@
-//! What is made, what is kept, what is never overwritten.
+//! Tests which key and certificate files are created, reused and never overwritten.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -47,7 +47,7 @@ fn keys_are_for_their_owner_alone_and_the_next_steps_are_said() {
     let listed = list::list(&tls, 1_800_000_000).unwrap();
     let lines: Vec<Vec<&str>> = listed.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(lines.len(), 4, "{listed}");
-    assert_eq!(lines[1][..2], ["ca.pem", "authority"]);
+    assert_eq!(lines[1][..2], ["ca.pem", "CA"]);
     assert_eq!(lines[2], ["press-7.pem", "device", "2027-02-14", "29", "CN=press-7"]);
     assert_eq!(lines[3], ["server.pem", "server", "2027-02-14", "29", "CN=gw.example"]);
 }
@@ -71,7 +71,7 @@ fn what_this_did_not_make_is_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
     server(&for_host(dir.path()), &clock()).unwrap();
-    for (name, what) in [("server.key", "not one that this authority made"), ("server.pem", "is there")] {
+    for (name, what) in [("server.key", "not issued by this CA"), ("server.pem", "already exists")] {
         let kept = text(dir.path(), name);
         fs::write(file(name), "mine").unwrap();
         let e = server(&for_host(dir.path()), &clock()).unwrap_err().message;
@@ -79,7 +79,7 @@ fn what_this_did_not_make_is_not_overwritten() {
         assert_eq!(text(dir.path(), name), "mine");
         fs::write(file(name), kept).unwrap();
     }
-    // Of another authority.
+    // A server certificate and key from a different CA.
     let other = tempfile::tempdir().unwrap();
     server(&for_host(other.path()), &clock()).unwrap();
     fs::copy(other.path().join("server.pem"), file("server.pem")).unwrap();
@@ -92,7 +92,7 @@ fn what_this_did_not_make_is_not_overwritten() {
     assert!(e.contains("ca.key is missing"), "{e}");
     fs::copy(other.path().join("ca.key"), file("ca.key")).unwrap();
     let e = device(&for_device(dir.path(), "a"), &clock()).unwrap_err().message;
-    assert!(e.contains("is not the key of"), "{e}");
+    assert!(e.contains("does not match the certificate"), "{e}");
 }
 
 #[test]
@@ -107,9 +107,9 @@ fn names_clocks_and_authorities_that_will_not_do_are_refused() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was made");
     server(&for_host(dir.path()), &clock()).unwrap();
     for name in ["ca", "server", "../a", "a/b", "", ".a", "a b", "+"] {
-        assert!(device(&for_device(dir.path(), name), &clock()).unwrap_err().message.contains("cannot be"), "{name}");
+        assert!(device(&for_device(dir.path(), name), &clock()).unwrap_err().message.contains("is not valid"), "{name}");
     }
     let late = Clock::set_to(1_800_000_000_000 + AUTHORITY_DAYS * 86_400_000).0;
     let e = server(&for_host(dir.path()), &late).unwrap_err().message;
-    assert!(e.contains("tell all devices"), "{e}");
+    assert!(e.contains("give its ca.pem to all devices"), "{e}");
 }

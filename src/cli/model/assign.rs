@@ -1,4 +1,4 @@
-//! `tidegate model assign`: which gateways have which version of a model.
+//! `tidegate model assign`: assigns a model version to gateways immediately, without a rollout.
 
 use serde_json::json;
 
@@ -9,38 +9,38 @@ use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::Name;
 
 pub(super) const AFTER: &str = "\
-The gateways get the version at once, all of them: try it on one before a group, or beside the version in use (--shadow).
-Each fetches what it lacks, proves it, and switches to it; one on which it is not well goes back by itself, and says so.
+All selected gateways receive the version immediately, so test it on one gateway first, or run it next to the active
+version with --shadow. Each gateway fetches the missing chunks, verifies the model, and activates it. If the version is
+unhealthy, the gateway reverts on its own and reports that.
 
   tidegate model assign press-anomaly --version 7 --node press-7
   tidegate model assign press-anomaly --version 7 --group plant-7 --shadow
   tidegate model assign press-anomaly --version 6 --all --reason \"7 misses too much\"
   tidegate model assign press-anomaly --off --node press-9
 
-A lower version is a way back. With a version in use assigned, what ran beside it ends. What a gateway says became of it is in
-\"tidegate nodes --json\" under \"models\". Gateways that are in a roll-out that is not over are passed over with a warning. Those
-that turn up later do not get it: assign it again.
+Assign a lower version to roll back. Assigning an active version ends any shadow version. \"tidegate nodes --json\" shows
+each gateway's outcome under \"models\". Gateways in an unfinished rollout are skipped with a warning. Gateways that join
+later do not receive the version; assign it again for them.
 
-Exit codes: 0 assigned, 64 refused, with the reason, 75 the cloud or its broker cannot be reached (give the order again).";
+Exit codes: 0 assigned; 64 rejected; 75 the cloud or its broker is unreachable (try again).";
 
-/// What to assign, and to whom.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// Name of the model
+    /// Name of the model, as shown by `tidegate model list`
     #[arg(value_parser = name)]
     name: Name,
-    /// Version of the model
+    /// Published version to assign
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX), required_unless_present = "off")]
     version: Option<u64>,
-    /// Run it beside the version that is in use
+    /// Run the version as a shadow, next to the active version and without effect
     #[arg(long, conflicts_with = "off")]
     shadow: bool,
-    /// Use no version of it any more
+    /// Turn the model off on the selected gateways
     #[arg(long, conflicts_with = "version")]
     off: bool,
     #[command(flatten)]
     to: To,
-    /// Why, for those who look at the history
+    /// Reason to record in the history
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
     #[command(flatten)]
@@ -70,8 +70,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         _ => format!("{} gateways", answer["nodes"]),
     };
     let (name, version) = (&args.name, &answer["version"]);
-    // What becomes of it there is reported later.
+    // The gateways report the outcome later.
     Ok(format!(
-        "model {name} version {version} is assigned ({mode}) to {gateways}; tidegate nodes NODE --json shows what became of it\n"
+        "model {name} version {version} is assigned ({mode}) to {gateways}; see the outcome with `tidegate nodes NODE --json`\n"
     ))
 }

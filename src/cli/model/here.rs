@@ -1,4 +1,5 @@
-//! `tidegate model status` and `rollback`: the models of this gateway, running or stopped, without any network.
+//! `tidegate model status` and `rollback`: manage the models of a running or stopped gateway locally, without a
+//! network.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,36 +15,34 @@ use tidegate_edge::models::store::shelf::Shelf;
 use tidegate_edge::models::store::{DIR, Files, Store, StoreError, disk};
 use tidegate_fleet::manifest::Name;
 
-/// Which gateway's models.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StatusArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// The data directory, instead of the configuration's
+    /// Data directory of the gateway [default: node.data_dir of the configuration]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Print JSON
+    /// Print the status as JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Which model.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RollbackArgs {
-    /// Name of the model
+    /// Name of the model, as shown by `tidegate model status`
     #[arg(value_parser = name)]
     name: Name,
     #[command(flatten)]
     config: ConfigArgs,
-    /// The data directory, instead of the configuration's
+    /// Data directory of the gateway [default: node.data_dir of the configuration]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
 
 pub(super) const AFTER: &str = "\
-On the gateway itself. A running gateway is asked at the socket in its data directory, so run this as the user that the
-gateway runs as; a stopped one's files are changed. The gateway stays with the older version until a newer assignment
-says otherwise, and tells the cloud.";
+Run this on the gateway, as the gateway's user. A running gateway is contacted through the socket in its data directory;
+for a stopped gateway, the files are changed directly. The gateway reports the rollback to the cloud and keeps the older
+version until it receives a newer assignment.";
 
 fn load(config: &ConfigArgs, data_dir: Option<&PathBuf>) -> Result<(EdgeConfig, PathBuf), CliError> {
     let file = config.config.as_deref();
@@ -59,15 +58,15 @@ fn find_models(data_dir: &Path) -> Result<(), CliError> {
     match std::fs::read_dir(data_dir.join(DIR)) {
         Ok(_) => Ok(()),
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            Err(CliError::usage(format!("there are no models in {dir}; give --config or --data-dir of the gateway")))
+            Err(CliError::usage(format!("no models found in {dir}; pass the gateway's --config or --data-dir")))
         }
         Err(e) => Err(CliError::temporary(format!(
-            "cannot look for models in {dir}: {e}; run this as root or as the gateway's user"
+            "cannot list the models in {dir}: {e}; run this as root or as the gateway's user"
         ))),
     }
 }
 
-/// What the disk says: a running gateway changes it in single steps.
+/// Reads the model status from disk. This is safe while the gateway runs, because it changes the files atomically.
 pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
     let (_, dir) = load(&args.config, args.data_dir.as_ref())?;
     let models = dir.join(DIR);
@@ -92,7 +91,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
         return Ok(format!("{}\n", shelves.iter().map(model).collect::<serde_json::Value>()));
     }
     if shelves.is_empty() {
-        return Ok("no model was assigned to this gateway yet\n".to_owned());
+        return Ok("no model has been assigned to this gateway yet\n".to_owned());
     }
     let version = |version: Option<u64>| version.map_or_else(|| "-".to_owned(), |version| version.to_string());
     let all = |versions: Vec<u64>| match versions.is_empty() {
@@ -111,7 +110,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
             format!("{:.1} MB", shelf.bytes() as f64 / 1e6),
         ]
     };
-    let header = ["MODEL", "IN USE", "BEFORE", "SHADOW", "FETCHING", "ON DISK", "BYTES"];
+    let header = ["MODEL", "ACTIVE", "PREVIOUS", "SHADOW", "FETCHING", "ON DISK", "BYTES"];
     Ok(table(&header, &shelves.iter().map(row).collect::<Vec<_>>()))
 }
 
@@ -127,7 +126,7 @@ pub(super) fn rollback(args: &RollbackArgs) -> Result<String, CliError> {
         Err(StoreError::InUse(_)) => door::ask(&dir, &args.name).map_err(CliError::temporary)?,
         Err(e) => return Err(CliError::temporary(e)),
     };
-    Ok(format!("version {version} of {} is in use\n", args.name))
+    Ok(format!("version {version} of {} is now active\n", args.name))
 }
 
 #[cfg(test)]
@@ -137,9 +136,9 @@ mod tests {
     #[test]
     fn models_that_cannot_be_looked_at_are_not_said_to_be_missing() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(find_models(dir.path()).unwrap_err().message.contains("there are no models"));
-        // An error that root gets as well: a link to itself.
+        assert!(find_models(dir.path()).unwrap_err().message.contains("no models found"));
+        // A symlink loop causes an error even for root.
         std::os::unix::fs::symlink(DIR, dir.path().join(DIR)).unwrap();
-        assert!(find_models(dir.path()).unwrap_err().message.contains("cannot look for models"));
+        assert!(find_models(dir.path()).unwrap_err().message.contains("cannot list the models"));
     }
 }

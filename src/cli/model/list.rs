@@ -1,4 +1,4 @@
-//! `tidegate model list` and `show`: what is in the catalogue, and how it does on gateways.
+//! `tidegate model list` and `show`: print the model catalog, and how versions score on gateways.
 
 use serde_json::Value;
 
@@ -6,26 +6,24 @@ use super::super::cloud::{CloudArgs, encode, table};
 use super::{CliError, name};
 use tidegate_fleet::manifest::Name;
 
-/// How to list.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ListArgs {
-    /// Print JSON, as the cloud answers
+    /// Print the cloud's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     at: CloudArgs,
 }
 
-/// Which model.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ShowArgs {
-    /// Name of the model
+    /// Name of the model, as shown by `tidegate model list`
     #[arg(value_parser = name)]
     name: Name,
-    /// Show the gateways that have it as well, and how it scores there
+    /// Also list the gateways that have the model, with their scoring statistics
     #[arg(long)]
     gateways: bool,
-    /// Print JSON, as the cloud answers
+    /// Print the cloud's response as JSON
     #[arg(long, conflicts_with = "gateways")]
     json: bool,
     #[command(flatten)]
@@ -38,7 +36,7 @@ pub(super) fn list(args: &ListArgs) -> Result<String, CliError> {
         return Ok(format!("{}\n", Value::from(items)));
     }
     if items.is_empty() {
-        return Ok("no model was published yet: tidegate model publish --help\n".to_owned());
+        return Ok("no model has been published yet; see `tidegate model publish --help`\n".to_owned());
     }
     let row = |item: &Value| {
         vec![
@@ -75,7 +73,7 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
         ]
     };
     let rows: Vec<_> = model["versions"].as_array().into_iter().flatten().map(row).collect();
-    let mut out = table(&["VERSION", "SIZE", "NEW", "PARENT", "SIGNED BY", "PUBLISHED", "ABOUT"], &rows);
+    let mut out = table(&["VERSION", "SIZE", "NEW", "PARENT", "SIGNED BY", "PUBLISHED", "METADATA"], &rows);
     let publishing = &model["publishing"];
     if publishing.is_object() {
         let (version, at, of) = (&publishing["version"], &publishing["messages"], &publishing["of"]);
@@ -84,9 +82,9 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
     if args.gateways {
         let rows: Vec<_> = cloud.all("/v1/nodes", "")?.iter().flat_map(|node| scores(node, &args.name)).collect();
         out += &match rows.is_empty() {
-            true => "no gateway has told that it has it\n".to_owned(),
+            true => "no gateway has reported this model\n".to_owned(),
             false => {
-                let head = ["GATEWAY", "USE", "VERSION", "SCORED", "FAILED", "ABOVE", "DISAGREED", "HELD"];
+                let head = ["GATEWAY", "MODE", "VERSION", "SCORED", "FAILED", "ALARMS", "DISAGREED", "LATENCY"];
                 format!("\n{}", table(&head, &rows))
             }
         };
@@ -94,7 +92,7 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
     Ok(out)
 }
 
-/// The versions of the model that a gateway uses, and how they score, on a line each.
+/// Returns a table row with scoring statistics for the gateway's active version, and one for its shadow version.
 fn scores(node: &Value, name: &Name) -> Vec<Vec<String>> {
     let present = node["models"]["present"].as_array().map(Vec::as_slice).unwrap_or_default();
     let Some(model) = present.iter().find(|model| model["name"] == name.as_str()) else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! `tidegate model manifest`: which bytes a version of a model is, signed.
+//! `tidegate model manifest`: creates the signed manifest of a model version.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,68 +17,66 @@ use tidegate_fleet::hash::{Hash, Hasher};
 use tidegate_fleet::manifest::{Format, Manifest, Name};
 
 pub(super) const AFTER: &str = "\
-The manifest has the name, the version, the size and the BLAKE3 of the file, and is signed: whoever has it can prove the file.
-A version is published once, and the next one is higher.
+The manifest contains the model's name and version and the file's size and BLAKE3 hash. It is signed, so anyone who has
+it can verify the file. Each version can be published only once, and versions must increase.
 
   tidegate model manifest press-anomaly model.onnx --version 7 --sign anna.key --out model.signed \\
       --parent 6 --meta trained_on=lake/2026-10 --meta recall=0.91
   tidegate model publish press-anomaly model.onnx --manifest model.signed
 
-So the key can be on another machine than the one that publishes. The envelope is DSSE
-(github.com/secure-systems-lab/dsse) with Ed25519, so other tools can make it: docs/models.md has it in Python.";
+This lets you keep the key on a different machine than the one that publishes. The envelope is DSSE
+(github.com/secure-systems-lab/dsse) with Ed25519, so other tools can create it; docs/models.md has a Python example.";
 
-/// Bytes that are read at a time.
 const PART: usize = 1 << 20;
 
-/// Longer reading is worth a word.
+/// Hashing time above which the duration is printed.
 const WORTH_A_WORD_MS: u128 = 2_000;
 
-/// What to sign, and with what.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// Name of the model: lower-case letters, digits and -
+    /// Name of the model: lowercase letters, digits and hyphens
     #[arg(value_parser = name)]
     name: Name,
-    /// The model
+    /// Model file to describe in the manifest
     file: PathBuf,
-    /// Version of the model: higher than all before
+    /// Version of the model; must be higher than all earlier versions
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: u64,
-    /// File with the secret key that signs it
+    /// File with the secret key to sign the manifest with
     #[arg(long, value_name = "FILE")]
     sign: PathBuf,
     #[command(flatten)]
     about: About,
-    /// File to write, instead of standard output
+    /// Output file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 
-/// What is said of a model.
+/// Optional manifest fields, shared by `model manifest` and `model publish`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct About {
-    /// What the file is; without it, a file that ends in .onnx is ONNX, and any other one opaque
+    /// Format of the model file [default: onnx if the name ends in .onnx, otherwise opaque]
     #[arg(long, value_name = "FORMAT", value_enum)]
     format: Option<FormatArg>,
-    /// The version that it was made from
+    /// Earlier version that this version was derived from
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     parent: Option<u64>,
-    /// Something to be known about it, such as trained_on=lake/2026-10; may be given several times
+    /// Metadata entry, such as trained_on=lake/2026-10; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     meta: Vec<(String, String)>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum FormatArg {
-    /// Gateways can run it themselves
+    /// An ONNX model, which gateways can run with built-in inference
     Onnx,
-    /// Some program on the gateway knows
+    /// Any other format, used by another program on the gateway
     Opaque,
 }
 
 fn pair(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE")?;
-    if key.is_empty() { Err("write KEY=VALUE".to_owned()) } else { Ok((key.to_owned(), value.to_owned())) }
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+    if key.is_empty() { Err("expected KEY=VALUE".to_owned()) } else { Ok((key.to_owned(), value.to_owned())) }
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
@@ -86,7 +84,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     deliver(&envelope.encode(), args.out.as_deref(), &format!("version {} of model {}", args.version, args.name))
 }
 
-/// Reads the file and signs what it is.
+/// Hashes the model file and returns its signed manifest.
 pub(super) fn signed(
     (name, version): (&Name, u64),
     file: &Path,
@@ -95,14 +93,14 @@ pub(super) fn signed(
 ) -> Result<Envelope, CliError> {
     if let Some(parent) = about.parent.filter(|parent| *parent >= version) {
         let text =
-            format!("--parent {parent}: version {version} cannot be made from it; the parent is an earlier version");
+            format!("--parent {parent} is not lower than version {version}; the parent must be an earlier version");
         return Err(CliError::usage(text));
     }
     let key = secret_key(key)?;
     let (size, blake3) = prove(file)?;
     let metadata: BTreeMap<String, String> = about.meta.iter().cloned().collect();
     if metadata.len() < about.meta.len() {
-        return Err(CliError::usage("--meta: a key is given twice; give each once"));
+        return Err(CliError::usage("--meta: duplicate key; pass each key only once"));
     }
     let is_onnx = file.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("onnx"));
     let format = match about.format {
@@ -114,9 +112,9 @@ pub(super) fn signed(
     manifest.sign(&key).map_err(|e| CliError::usage(format!("{}: {e}", file.display())))
 }
 
-/// Size and hash of a file.
+/// Returns the size and BLAKE3 hash of a model file. Fails if the file is empty or too large.
 pub(super) fn prove(path: &Path) -> Result<(u64, Hash), CliError> {
-    let failed = |e: std::io::Error| CliError::usage(format!("{}: cannot be read: {e}", path.display()));
+    let failed = |e: std::io::Error| CliError::usage(format!("cannot read {}: {e}", path.display()));
     let mut from = BufReader::with_capacity(PART, File::open(path).map_err(failed)?);
     let (mut hasher, mut size, mut part, begun) = (Hasher::default(), 0_u64, vec![0; PART], Instant::now());
     loop {
@@ -125,12 +123,12 @@ pub(super) fn prove(path: &Path) -> Result<(u64, Hash), CliError> {
         hasher.update(bytes);
         size += read as u64;
         if size > MODEL_BYTES_MAX {
-            let text = format!("{}: has more than {MODEL_BYTES_MAX} bytes, which is the most", path.display());
+            let text = format!("{} is larger than the model size limit of {MODEL_BYTES_MAX} bytes", path.display());
             return Err(CliError::usage(text));
         }
     }
     if size == 0 {
-        return Err(CliError::usage(format!("{}: is empty; name the file of the model", path.display())));
+        return Err(CliError::usage(format!("{} is empty; pass the path of the model file", path.display())));
     }
     if begun.elapsed().as_millis() > WORTH_A_WORD_MS {
         eprintln!("read {size} bytes in {:.1} s", begun.elapsed().as_secs_f64());
@@ -154,13 +152,13 @@ mod tests {
         let about = About { format: None, parent: Some(2), meta: vec![("recall".into(), "0.9".into())] };
         let name = Name::parse("press").unwrap();
         let envelope = signed((&name, 3), &file, &about, &key).unwrap();
-        let artefact_keys = vec![SecretKey::from_seed(&[1; 32]).unwrap().public().to_string()];
-        let trust = Trust::new(&Downlink { artefact_keys, ..Downlink::default() }).unwrap();
+        let artifact_keys = vec![SecretKey::from_seed(&[1; 32]).unwrap().public().to_string()];
+        let trust = Trust::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap();
         let manifest = Signed::verify(envelope.encode().as_bytes(), &trust).unwrap().manifest().clone();
         assert_eq!((manifest.size, manifest.blake3), (7, Hash::of(b"weights")));
         assert_eq!((manifest.version, manifest.parent, manifest.format), (3, Some(2), Format::Onnx));
         let twice = About { meta: vec![("a".into(), "1".into()), ("a".into(), "2".into())], ..about.clone() };
-        assert!(signed((&name, 3), &file, &twice, &key).unwrap_err().message.contains("twice"));
+        assert!(signed((&name, 3), &file, &twice, &key).unwrap_err().message.contains("duplicate key"));
         assert!(signed((&name, 2), &file, &about, &key).unwrap_err().message.contains("an earlier version"));
         std::fs::write(&file, b"").unwrap();
         assert!(signed((&name, 3), &file, &about, &key).unwrap_err().message.contains("is empty"));

@@ -1,4 +1,4 @@
-//! `tidegate model publish`: a version of a model to the cloud.
+//! `tidegate model publish`: signs a model version and uploads it to the cloud.
 
 use std::fs::File;
 use std::io::{self, Cursor, Read};
@@ -15,45 +15,43 @@ use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, Name};
 
 pub(super) const AFTER: &str = "\
-The file is signed on this machine and sent to the cloud, which verifies the signature, the bytes and the version, cuts the file
-into chunks, and publishes those that no earlier version has. When the command ends well, gateways can fetch the version;
-which of them do is another order.
+The file is signed on this machine and uploaded. The cloud verifies the signature, content and version, splits the file
+into chunks, and publishes the chunks that no earlier version has. Once the command succeeds, gateways can fetch the
+version; use \"tidegate model assign\" or \"tidegate model rollout\" to select them.
 
   tidegate model publish press-anomaly model.onnx --sign anna.key
   tidegate model publish press-anomaly model.onnx --version 7 --sign anna.key \\
       --parent 6 --meta recall=0.91
   tidegate model publish press-anomaly model.onnx --manifest model.signed
 
-Without --version it gets the next one after the highest that the cloud knows. A version that is published stays as it is: the
-same again changes nothing, and another file needs a higher version.
+Without --version, the model gets the cloud's highest version plus one. Published versions are immutable: publishing the
+same file again changes nothing, and a different file needs a higher version.
 
-When the connection or the cloud fails in the middle it is sent again, and the publication goes on where it stopped.
+If the connection or the cloud fails midway, the file is uploaded again and publishing resumes where it stopped.
 
-Exit codes: 0 published, 64 refused, with the reason, 75 the cloud or its broker cannot be reached (the same command again goes on).";
+Exit codes: 0 published; 64 rejected; 75 the cloud or its broker is unreachable (repeat the command to resume).";
 
-/// How often progress is told.
 const TELL_EVERY: Duration = Duration::from_secs(2);
 
-/// What to publish.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// Name of the model: lower-case letters, digits and -
+    /// Name of the model: lowercase letters, digits and hyphens
     #[arg(value_parser = name)]
     name: Name,
-    /// The model
+    /// Model file to upload
     file: PathBuf,
-    /// Version of the model: higher than all before; without it, the next one
+    /// Version of the model; must be higher than all earlier versions [default: the next one]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX), conflicts_with = "manifest")]
     version: Option<u64>,
-    /// File with the secret key that signs it
+    /// File with the secret key to sign the manifest with
     #[arg(long, value_name = "FILE", required_unless_present = "manifest", conflicts_with = "manifest")]
     sign: Option<PathBuf>,
-    /// A manifest that was signed before ("tidegate model manifest")
+    /// Signed manifest from `tidegate model manifest`, instead of --sign
     #[arg(long, value_name = "FILE", conflicts_with_all = ["format", "parent", "meta"])]
     manifest: Option<PathBuf>,
     #[command(flatten)]
     about: About,
-    /// Print JSON, as the cloud answers
+    /// Print the cloud's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -66,20 +64,21 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let highest = known["highest"].as_u64().unwrap_or(0);
     let envelope = envelope(args, highest)?;
     let manifest = Manifest::unverified(envelope.as_bytes())
-        .ok_or_else(|| CliError::usage("the manifest cannot be read; \"tidegate model manifest\" makes one"))?;
+        .ok_or_else(|| CliError::usage("cannot parse the manifest; create one with `tidegate model manifest`"))?;
     let same = |version: &&Value| version["version"] == manifest.version;
     let there = known["versions"].as_array().and_then(|versions| versions.iter().find(same));
-    // Said before a long upload; the cloud decides.
+    // Fail early to avoid a long upload. The cloud makes the final decision.
     if manifest.version <= highest && there.is_none_or(|there| there["blake3"] != manifest.blake3.to_string()) {
         return Err(CliError::usage(format!(
-            "version {} of model {} cannot be published: version {highest} is; give a higher --version",
+            "cannot publish version {} of model {}, because version {highest} is already published; pass a higher \
+             --version",
             manifest.version, args.name
         )));
     }
     let path = format!("/v1/models/{}/versions", encode(args.name.as_str()));
     let body = || {
         let file = File::open(&args.file)
-            .map_err(|e| CliError::usage(format!("{}: cannot be read: {e}", args.file.display())))?;
+            .map_err(|e| CliError::usage(format!("cannot read {}: {e}", args.file.display())))?;
         let line = Cursor::new(format!("{envelope}\n").into_bytes());
         let size = line.get_ref().len() as u64 + manifest.size;
         Ok((Told::new(line.chain(file), size), size))
@@ -95,39 +94,39 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     ))
 }
 
-/// What the cloud has of the model.
+/// Fetches the model's catalog entry, or JSON null if it has never been published.
 fn known(cloud: &Cloud, name: &Name) -> Result<Value, CliError> {
     let found = cloud.find(&format!("/v1/models/{}", encode(name.as_str())))?;
     Ok(found.unwrap_or_default())
 }
 
-/// The signed manifest: as it was given, or made now.
+/// Returns the signed manifest as one line of JSON, read from `--manifest` or signed now.
 fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
     let shown = args.file.display();
     if let Some(path) = &args.manifest {
         let bytes = read(path, ENVELOPE_BYTES_MAX)?;
         let of = path.display();
         let manifest = Manifest::unverified(&bytes).ok_or_else(|| {
-            CliError::usage(format!("{of}: is no signed manifest of a model; \"tidegate model manifest\" makes one"))
+            CliError::usage(format!("{of} is not a signed model manifest; create one with `tidegate model manifest`"))
         })?;
         if manifest.name != args.name {
-            return Err(CliError::usage(format!("{of}: is for model {}, not for {}", manifest.name, args.name)));
+            return Err(CliError::usage(format!("{of} is the manifest of model {}, not of {}", manifest.name, args.name)));
         }
         if prove(&args.file)? != (manifest.size, manifest.blake3) {
-            return Err(CliError::usage(format!("{shown}: is not the file that {of} was made for; sign it again")));
+            return Err(CliError::usage(format!("{shown} does not match the size and hash in {of}; sign it again")));
         }
-        // One line: what comes after it is the model.
+        // The manifest must be a single line, because the model's bytes follow the first newline.
         let json: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         return Ok(json.to_string());
     }
     let Some(key) = &args.sign else {
-        return Err(CliError::usage(format!("{shown}: name the key that signs it with --sign FILE")));
+        return Err(CliError::usage(format!("no signing key for {shown}; pass one with --sign FILE")));
     };
     let version = args.version.unwrap_or(highest + 1);
     Ok(signed((&args.name, version), &args.file, &args.about, key)?.encode())
 }
 
-/// Says now and then how much of it has been read.
+/// A reader that periodically prints upload progress to stderr.
 struct Told<R> {
     inner: R,
     read: u64,
@@ -149,7 +148,7 @@ impl<R: Read> Read for Told<R> {
         if self.told.elapsed() >= TELL_EVERY || (is_all && self.of > (8 << 20)) {
             self.told = Instant::now();
             let megabytes = |bytes: u64| bytes as f64 / 1e6;
-            let then = if is_all { "; the cloud verifies it and publishes what is new" } else { "" };
+            let then = if is_all { "; the cloud is verifying the file and publishing its new chunks" } else { "" };
             eprintln!("sent {:.1} of {:.1} MB{then}", megabytes(self.read), megabytes(self.of));
         }
         Ok(read)

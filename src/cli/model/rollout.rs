@@ -1,4 +1,4 @@
-//! `tidegate model rollout`: a version of a model to gateways, in waves.
+//! `tidegate model rollout`: delivers a model version to gateways in waves.
 
 use clap::ArgGroup;
 use serde_json::{Value, json};
@@ -14,48 +14,48 @@ use tidegate_fleet::gates::Gates;
 use tidegate_fleet::manifest::Name;
 
 pub(super) const AFTER: &str = "\
-The gateways get the version in waves: 1 %, 10 %, 50 % and 100 % of a group, or of all, that hold for ten minutes each; those
-that are named, at once. A wave goes on when nine in ten of its gateways use the version and are well with it: its hook and its
-health command say so, and built-in inference loads it and scores. Past its limits (more than 5 % failed) the roll-out is
-aborted, and every gateway that had got the version goes back to what it had of this model; its configuration and its other
-models stay. Gateways of the group that turn up later get it as well. \"tidegate rollout\" shows it, pauses it, aborts it.
+With --group or --all, gateways receive the version in waves of 1%, 10%, 50% and 100% that soak for ten minutes each;
+with --node, immediately. The next wave starts when 90% of the current wave use the version and are healthy: the hook
+and the health command succeed, and built-in inference loads the model and scores events. If more than 5% fail, the
+rollout is aborted and every gateway that received the version reverts this model; its configuration and other models
+are unaffected. Gateways that join the group later receive the version too. Use \"tidegate rollout\" to show, pause or
+abort the rollout.
 
-First beside the version in use, then in its place:
+Run a new version as a shadow first, then activate it:
 
-  tidegate model rollout press-anomaly 8 --shadow --group plant-7 --gate-disagreed 2% --wait
+  tidegate model rollout press-anomaly 8 --shadow --group plant-7 --gate-disagreement 2% --wait
   tidegate model rollout press-anomaly 8 --group plant-7 --gate-alarms 5% --gate-errors 1% --wait
-  tidegate model rollout press-anomaly 8 --all --waves 1%,10%,100% --soak 1h --approve
+  tidegate model rollout press-anomaly 8 --all --waves 1%,10%,100% --soak 1h --require-approval
   tidegate model rollout press-anomaly 7 --group plant-7 --rollback --reason \"8 misses too much\"
   tidegate model rollout press-anomaly --off --group plant-7
 
-Gates are for versions that built-in inference scores with ([[inference]]). Each gateway is judged by itself, by what it has
-measured since it began to use the version: it counts as well when the version has scored --gate-events there and is within all
-gates, and as failed as soon as one cannot be kept any more, also after it counted as well, until the roll-out is over. A gateway
-on which few events come holds its wave up: \"tidegate rollout pass\" goes on without it.
+Gates apply to versions that built-in inference runs ([[inference]]). Each gateway is evaluated separately, on its
+measurements since it started using the version. It succeeds once the version has scored --gate-events events within all
+gates. It fails as soon as a gate can no longer be met, even after it succeeded, until the rollout ends. A gateway with
+few events delays its wave; \"tidegate rollout promote\" continues without it.
 
-Exit codes: those of \"tidegate config push --help\".";
+Exit codes: see \"tidegate config push --help\".";
 
-/// What to roll out, and to whom.
 #[derive(clap::Args, Clone, Debug)]
 #[command(group(ArgGroup::new("what").required(true).args(["version", "off"])))]
 pub struct Args {
-    /// Name of the model
+    /// Name of the model, as shown by `tidegate model list`
     #[arg(value_parser = name)]
     name: Name,
-    /// Version of the model
+    /// Published version to roll out
     #[arg(value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: Option<u64>,
-    /// Run it beside the version that is in use
+    /// Run the version as a shadow, next to the active version and without effect
     #[arg(long, conflicts_with = "off")]
     shadow: bool,
-    /// Use no version of it any more
+    /// Turn the model off on the selected gateways
     #[arg(long)]
     off: bool,
     #[command(flatten)]
     to: To,
     #[command(flatten)]
     gates: GateArgs,
-    /// It brings back what was used before: there is a place for it whatever else runs
+    /// Mark this as a rollback, which can start even when the limit on concurrent rollouts is reached
     #[arg(long)]
     rollback: bool,
     #[command(flatten)]
@@ -64,26 +64,26 @@ pub struct Args {
     at: CloudArgs,
 }
 
-/// What gateways must measure of the version.
+/// Limits on what gateways measure while they run the new version.
 #[derive(clap::Args, Clone, Debug)]
 #[command(next_help_heading = "Gates")]
 pub struct GateArgs {
-    /// Events that it must have scored on a gateway before that counts; 100 with any of the next four
+    /// Events that a gateway must score before it can succeed [default: 100 if any of the next four gates is set]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     gate_events: Option<u64>,
-    /// Most events on which it fails or is too slow, such as 1%
+    /// Maximum share of events for which scoring fails or times out, such as 1%
     #[arg(long, value_name = "SHARE")]
     gate_errors: Option<String>,
-    /// Most events with a score above inference.alarm_above, such as 5%
+    /// Maximum share of events that score above inference.alarm_above, such as 5%
     #[arg(long, value_name = "SHARE")]
     gate_alarms: Option<String>,
-    /// With --shadow: most events of which one version alone has such a score, such as 2%
+    /// With --shadow: maximum share of events for which only one of the two versions raises an alarm, such as 2%
     #[arg(long, value_name = "SHARE")]
-    gate_disagreed: Option<String>,
-    /// Longest time that an event is held for its score, on average, such as 5ms
+    gate_disagreement: Option<String>,
+    /// Maximum average time that an event waits for its score, such as 5ms
     #[arg(long, value_name = "TIME")]
-    gate_held: Option<String>,
-    /// Most that the outbox may grow by while the version is in use, such as 64MiB
+    gate_latency: Option<String>,
+    /// Maximum growth of the outbox backlog while the version is in use, such as 64MiB
     #[arg(long, value_name = "SIZE")]
     gate_backlog: Option<String>,
 }
@@ -91,14 +91,14 @@ pub struct GateArgs {
 impl GateArgs {
     fn gates(&self) -> Result<Gates, CliError> {
         let of = |option: &str, text: &Option<String>| text.as_ref().map(|text| share(option, text)).transpose();
-        let held = self.gate_held.as_ref().map(|text| parse_duration(text)).transpose();
-        let held = held.map_err(|e| CliError::usage(format!("--gate-held: {e}")))?;
+        let held = self.gate_latency.as_ref().map(|text| parse_duration(text)).transpose();
+        let held = held.map_err(|e| CliError::usage(format!("--gate-latency: {e}")))?;
         let backlog = self.gate_backlog.as_ref().map(|text| parse_size(text)).transpose();
         Ok(Gates {
             events_min: self.gate_events,
             errors_share_max_ppm: of("--gate-errors", &self.gate_errors)?,
             alarms_share_max_ppm: of("--gate-alarms", &self.gate_alarms)?,
-            disagreed_share_max_ppm: of("--gate-disagreed", &self.gate_disagreed)?,
+            disagreed_share_max_ppm: of("--gate-disagreement", &self.gate_disagreement)?,
             held_mean_max_us: held.map(|held| u64::try_from(held.as_micros()).unwrap_or(u64::MAX)),
             backlog_growth_max_bytes: backlog.map_err(|e| CliError::usage(format!("--gate-backlog: {e}")))?,
         })
@@ -107,7 +107,7 @@ impl GateArgs {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let Args { name, version, shadow, off, to, rollback, how, .. } = args;
-    // What can be wrong here is said before anything is asked of anybody.
+    // Validate the options before contacting the cloud.
     let mut plan = how.plan(!to.group.is_empty() || to.all)?;
     plan.gates = args.gates.gates()?;
     let mode = match (shadow, off) {
@@ -135,7 +135,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     if !how.wait.wait {
         return Ok(described(&begun));
     }
-    eprintln!("roll-out {id}");
+    eprintln!("rollout {id}");
     wait(&cloud, &[id], &to.node, how.wait.timeout)
 }
 
@@ -161,7 +161,7 @@ mod tests {
     fn gates_are_read_and_what_cannot_be_meant_is_said() {
         assert_eq!(gates(&[]), Ok(Gates::default()));
         let all =
-            ["--gate-events=50", "--gate-alarms=5%", "--gate-errors=0.5%", "--gate-held=2ms", "--gate-backlog=1MiB"];
+            ["--gate-events=50", "--gate-alarms=5%", "--gate-errors=0.5%", "--gate-latency=2ms", "--gate-backlog=1MiB"];
         let read = gates(&all).unwrap();
         assert_eq!(
             (read.events_min, read.alarms_share_max_ppm, read.errors_share_max_ppm),
@@ -169,8 +169,8 @@ mod tests {
         );
         assert_eq!((read.held_mean_max_us, read.backlog_growth_max_bytes), (Some(2_000), Some(1 << 20)));
         for (args, words) in [
-            (&["--gate-alarms=5"][..], "--gate-alarms: \"5\" is no share"),
-            (&["--gate-held=soon"], "--gate-held"),
+            (&["--gate-alarms=5"][..], "--gate-alarms: \"5\" is not a valid percentage"),
+            (&["--gate-latency=soon"], "--gate-latency"),
             (&["--gate-backlog=much"], "--gate-backlog"),
             (&["--gate-events=0"], "--gate-events"),
             (&["--off"], "cannot be used with"),

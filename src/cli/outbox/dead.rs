@@ -1,5 +1,7 @@
-//! `tidegate outbox dead`: events that Pulsar refused for themselves, on a running gateway or a stopped one. All of it is done
-//! with the letters' files; a running gateway finds what was done.
+//! `tidegate outbox dead-letters`: lists, shows, retries and drops events that Pulsar permanently rejected.
+//!
+//! The commands work directly on the dead letter files, so the gateway may be running or stopped. A running gateway
+//! detects the changes.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,65 +20,63 @@ use tidegate_common::sys::files::Holder;
 use tidegate_storage::outbox::dead::{Letter, Letters, Mark, Opened};
 use tidegate_storage::outbox::{Codec, LOOK_EVERY};
 
-/// A running gateway has taken a letter after some of its looks, unless its disk is slow.
+/// Time to wait for a running gateway to requeue a dead letter. It covers several of the gateway's scans, enough unless
+/// the disk is slow.
 const TAKEN_MAX: Duration = Duration::from_secs(5);
 
 const AFTER: &str = "\
-Events come here when Pulsar will never take them as they are: larger than its maxMessageSize, for example. The others of
-their lane are delivered meanwhile.
+An event becomes a dead letter when Pulsar will never accept it, for example because it exceeds maxMessageSize. The
+other events of its lane are still delivered.
 
 Examples:
-  tidegate outbox dead list
-  tidegate outbox dead show telemetry/4711
-  tidegate outbox dead retry --all          once the broker's limit is raised
-  tidegate outbox dead drop telemetry/4711
+  tidegate outbox dead-letters list
+  tidegate outbox dead-letters show telemetry/4711
+  tidegate outbox dead-letters retry --all          after raising the broker's limit
+  tidegate outbox dead-letters drop telemetry/4711
 
-This works on the files of the gateway's data directory, running or not: run it as root or as the gateway's user.";
+These commands work on the gateway's data directory, whether or not it is running. Run them as root or as the gateway's
+user.";
 
-/// Commands on dead letters.
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum DeadCommand {
-    /// List them, oldest first, with the reason
+    /// List dead letters with their reasons, oldest first
     List(ListArgs),
-    /// Print one: why and when it was set aside, and the event
+    /// Print a dead letter's event, and when and why it was rejected
     Show(ShowArgs),
-    /// Put them into their lanes again, as new events at the end
+    /// Append dead letters to their lanes again, as new events
     Retry(WhichArgs),
-    /// Remove them for good
+    /// Delete dead letters permanently
     Drop(WhichArgs),
 }
 
-/// How to list.
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
     #[command(flatten)]
     place: PlaceArgs,
-    /// Print JSON
+    /// Print the list as JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Which one to print.
 #[derive(Args, Clone, Debug)]
 pub struct ShowArgs {
-    /// Lane and sequence, as `list` shows them
+    /// Lane and sequence number, as shown by `list`
     #[arg(value_name = "LANE/SEQ")]
     letter: String,
-    /// Only the event's data, as the device sent it
+    /// Print only the event's data, exactly as the device sent it
     #[arg(long)]
     data: bool,
     #[command(flatten)]
     place: PlaceArgs,
 }
 
-/// Which ones.
 #[derive(Args, Clone, Debug)]
 pub struct WhichArgs {
-    /// Lane and sequence, as `list` shows them
+    /// Lane and sequence number, as shown by `list`
     #[arg(value_name = "LANE/SEQ", required_unless_present = "all", conflicts_with = "all")]
     letters: Vec<String>,
-    /// All there are
+    /// Select all dead letters
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -95,7 +95,7 @@ pub fn run(command: &DeadCommand) -> Result<(), CliError> {
             let place = Place::of(&args.place)?;
             for letter in place.which(args)? {
                 place.letters.remove(&letter).map_err(|e| place.failed("remove", &e))?;
-                print(&format!("{} is gone\n", letter.id()));
+                print(&format!("deleted {}\n", letter.id()));
             }
         }
     }
@@ -113,7 +113,7 @@ impl Place {
         let data_dir = config.node.data_dir.clone();
         if !data_dir.is_dir() {
             let dir = data_dir.display();
-            let text = format!("there is no data directory {dir}; give the gateway's with --data-dir or --config");
+            let text = format!("the data directory {dir} does not exist; pass the gateway's --data-dir or --config");
             return Err(CliError::usage(text));
         }
         let codec = Codec::new(&config.outbox).map_err(CliError::usage)?;
@@ -124,7 +124,7 @@ impl Place {
     fn failed(&self, what: &str, error: &io::Error) -> CliError {
         let dir = self.letters.dir().display();
         CliError::temporary(format!(
-            "cannot {what} letters in {dir}: {error}; run this as root or as the gateway's user"
+            "cannot {what} dead letters in {dir}: {error}; run this as root or as the gateway's user"
         ))
     }
 
@@ -133,7 +133,7 @@ impl Place {
     }
 
     fn find(&self, id: &str) -> Result<Letter, CliError> {
-        let none = || CliError::usage(format!("there is no letter {id}; `tidegate outbox dead list` shows them"));
+        let none = || CliError::usage(format!("no dead letter {id}; `tidegate outbox dead-letters list` shows all of them"));
         self.list()?.into_iter().find(|letter| letter.id() == id).ok_or_else(none)
     }
 
@@ -156,12 +156,12 @@ impl Place {
             };
             let why = match letter.mark {
                 Mark::None => why,
-                Mark::Again => format!("(to be sent again) {why}"),
-                Mark::Taken => format!("(may be in its lane again: the gateway ended while it put it there) {why}"),
+                Mark::Again => format!("(retry requested) {why}"),
+                Mark::Taken => format!("(may already be requeued: the gateway stopped during the retry) {why}"),
             };
             vec![letter.id(), when, letter.bytes.to_string(), why]
         };
-        Ok(table(&["LETTER", "SET ASIDE", "BYTES", "WHY"], &letters.iter().map(row).collect::<Vec<_>>()))
+        Ok(table(&["EVENT", "REJECTED", "BYTES", "REASON"], &letters.iter().map(row).collect::<Vec<_>>()))
     }
 
     fn json(&self) -> Result<String, CliError> {
@@ -183,8 +183,8 @@ fn show(args: &ShowArgs) -> Result<(), CliError> {
     let opened = place.letters.open(&letter).map_err(|e| place.failed("read", &e))?;
     let event = opened.event();
     if args.data {
-        let event = event.map_err(|e| CliError::internal(format!("the event cannot be read: {e}")))?;
-        // Whoever closed the pipe does not want to read on.
+        let event = event.map_err(|e| CliError::internal(format!("cannot decode the event: {e}")))?;
+        // Ignore a closed pipe (`| head`).
         let _ = io::Write::write_all(&mut io::stdout(), event.data);
         return Ok(());
     }
@@ -211,7 +211,7 @@ fn retry(args: &WhichArgs) -> Result<(), CliError> {
     }
     if matches!(Holder::of(&place.data_dir), Ok(Holder::Nobody)) {
         for letter in &marked {
-            print(&format!("{} is put into its lane when the gateway starts\n", letter.id()));
+            print(&format!("{} will be requeued when the gateway starts\n", letter.id()));
         }
         return Ok(());
     }
@@ -221,18 +221,18 @@ fn retry(args: &WhichArgs) -> Result<(), CliError> {
         let now = place.list()?;
         let mark_of = |letter: &Letter| now.iter().find(|l| l.id() == letter.id()).map(|l| l.mark);
         if let Some(letter) = marked.iter().find(|l| mark_of(l) == Some(Mark::None)) {
-            let text = format!("the gateway cannot put {} into its lane; its log says why", letter.id());
+            let text = format!("the gateway cannot requeue {}; see its log for the reason", letter.id());
             return Err(CliError::internal(text));
         }
         marked.retain(|letter| {
             let waits = mark_of(letter).is_some();
             if !waits {
-                print(&format!("{} is in its lane again\n", letter.id()));
+                print(&format!("requeued {}\n", letter.id()));
             }
             waits
         });
         if begun.elapsed() > TAKEN_MAX && !marked.is_empty() {
-            let text = format!("the gateway has not taken {} letters yet; it will as soon as it can", marked.len());
+            let text = format!("the gateway has not requeued {} dead letters yet; it will do so as soon as it can", marked.len());
             return Err(CliError::temporary(text));
         }
     }
@@ -243,7 +243,7 @@ fn time(unix_ms: i64) -> String {
     Timestamp::from_unix_ms(unix_ms).to_string()
 }
 
-/// The event as CloudEvents' JSON.
+/// Converts an event to the CloudEvents JSON format.
 fn cloud_event(event: &EventRef<'_>) -> Value {
     let mut out = Map::new();
     let mut put = |name: &str, value: Option<&str>| {

@@ -1,4 +1,4 @@
-//! `tidegate outbox import`: takes what another gateway's `export` wrote, or any events a line each.
+//! `tidegate outbox import`: appends events from another gateway's `export`, or from any file with one event per line.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,7 +18,7 @@ use tidegate_edge::ingest::Router;
 use tidegate_edge::ingest::decode::{Context, Format, decode};
 use tidegate_storage::outbox::{AppendError, Import};
 
-/// Events are put on disk in groups of so many bytes, or so many events.
+/// Size at which buffered events are written to the outbox. [`GROUP_EVENTS`] limits their number per lane.
 const GROUP_BYTES: usize = 1 << 20;
 const GROUP_EVENTS: usize = 1000;
 
@@ -26,20 +26,21 @@ pub(super) const AFTER: &str = "\
   tidegate outbox import press-7.ndjson
   zstdcat press-7.ndjson.zst | tidegate outbox import -
 
-The gateway must be stopped, and delivers the events after its next start, as its own and at the end of their lanes. Each line is an
-event as POST /v1/events takes it. An event is taken once: the same one is left out if it is still on disk, or is among the last
-million that were imported. So what was interrupted can be run again. After a power cut or a kill do so before the
-gateway starts: up to 1,000 events may be on the disk and not yet among those that were imported, and would be taken again once delivered.
-What an earlier version imported is known by subject, source and id alone, for a week at most and until one import ends without an error.
+The gateway must be stopped. The events are appended to their lanes, and the gateway delivers them as its own after the
+next start. Each line is one event in the format of POST /v1/events.
 
-As root, run it as the gateway's user, who must own what it writes: sudo -u tidegate tidegate outbox import …";
+An event is skipped if it is still on disk or among the last million imported events, so an interrupted import can be
+repeated. After a power cut or a kill, repeat it before starting the gateway: up to 1,000 events may be on disk without
+being recorded as imported, and would be imported again once delivered. Events imported by an earlier version are
+recognized only by subject, source and id, for at most a week and only until one import finishes without an error.
 
-/// From where.
+The gateway's user must own the new files, so run the command as that user: sudo -u tidegate tidegate outbox import …";
+
 #[derive(Args, Clone, Debug)]
 pub struct ImportArgs {
-    /// File with one event a line; `-` is standard input
+    /// File with one event per line, or `-` for standard input
     file: PathBuf,
-    /// Put them into this lane, whatever lane they come from
+    /// Import all events into this lane, regardless of their original lane
     #[arg(long)]
     lane: Option<String>,
     #[command(flatten)]
@@ -50,7 +51,7 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
     let config = args.place.config()?;
     check_owner(&config.node.data_dir)?;
     let name = args.file.display().to_string();
-    let failed = |e: io::Error| CliError::usage(format!("{name}: {e}"));
+    let failed = |e: io::Error| CliError::usage(format!("cannot read {name}: {e}"));
     let input: Box<dyn BufRead> = match name.as_str() {
         "-" => Box::new(io::stdin().lock()),
         _ => Box::new(BufReader::new(File::open(&args.file).map_err(failed)?)),
@@ -70,37 +71,39 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
                 break;
             }
         }
-        // What came before a bad line is kept: the next run finds it.
+        // Keep the events before an invalid line. The next run recognizes and skips them.
         let kept = taking.flush().await;
         let Taking { import, taken, repeated, .. } = taking;
         let done = done.and(kept).and_then(|()| import.complete().map_err(CliError::temporary));
         let unsure = import.unsure;
         import.end().await;
-        print(&format!("{taken} events imported, {repeated} were there already\n"));
+        print(&format!("{taken} events imported, {repeated} skipped as duplicates\n"));
         if unsure > 0 && done.is_ok() {
             print(&format!(
-                "{unsure} of these have the source and id of what an earlier version imported: if those were other events, run this \
-                 once more\n"
+                "{unsure} of the skipped events match an earlier version's import by source and id only; if they are \
+                 different events, run this command again\n"
             ));
         }
         done
     })
 }
 
-/// Files that another user makes the gateway could not write.
+/// Fails unless the current user owns the data directory, because the gateway could not write files that another user
+/// creates.
 fn check_owner(data: &Path) -> Result<(), CliError> {
     let (Ok(meta), user) = (std::fs::metadata(data), rustix::process::geteuid().as_raw()) else { return Ok(()) };
     if meta.uid() == user {
         return Ok(());
     }
     Err(CliError::usage(format!(
-        "{} belongs to another user (number {}), who could not write what this one makes there; run this as him: sudo -u '#{1}' …",
+        "{} belongs to another user (uid {}), who could not write the imported files; run this command as that user: \
+         sudo -u '#{1}' …",
         data.display(),
         meta.uid()
     )))
 }
 
-/// What is taken, and how much so far.
+/// Decodes, deduplicates and batches the events of one import, and counts them.
 struct Taking {
     import: Import,
     router: Router,
@@ -117,7 +120,7 @@ impl Taking {
         let import = Import::begin(config).map_err(CliError::temporary)?;
         let router = Router::new(&config.lanes, &import.outbox).map_err(CliError::internal)?;
         if let Some(lane) = lane.as_deref().filter(|lane| router.table().lane_named(lane).is_none()) {
-            return Err(CliError::usage(format!("there is no lane {lane} in the configuration")));
+            return Err(CliError::usage(format!("the configuration has no lane {lane}")));
         }
         let context = Context {
             node: config.node.id.clone(),
@@ -134,7 +137,7 @@ impl Taking {
     async fn take(&mut self, line: &Bytes, place: &str) -> Result<(), CliError> {
         let read = decode(Format::Lines, &self.context, line);
         let read =
-            read.map_err(|e| CliError::usage(format!("{place}: {}; what comes before it is imported", e.detail)))?;
+            read.map_err(|e| CliError::usage(format!("{place}: {}; the preceding lines were imported", e.detail)))?;
         for mut event in read.events {
             let from = event.extensions.iter().position(|(name, _)| name == LANE_ATTRIBUTE);
             let from = from.map(|at| event.extensions.remove(at).1);
@@ -167,8 +170,8 @@ impl Taking {
 
 fn refused(error: &AppendError) -> CliError {
     let way_out = match error {
-        AppendError::TooLarge { .. } => "raise outbox.max_event, and run this again",
-        _ => "start the gateway so that it delivers some, stop it, and run this again: it goes on where it was",
+        AppendError::TooLarge { .. } => "raise outbox.max_event, and run this command again",
+        _ => "start the gateway to deliver some of the backlog, stop it, and run this command again to resume",
     };
     CliError::temporary(format!("{error}; {way_out}"))
 }

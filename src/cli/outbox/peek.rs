@@ -1,4 +1,4 @@
-//! `tidegate outbox peek` and `export`: events of a stopped gateway, a few to look at or all to carry away.
+//! `tidegate outbox peek` and `export`: print a few or all events of a stopped gateway.
 
 use std::io::{self, BufWriter, Write};
 use std::ops::ControlFlow;
@@ -15,71 +15,69 @@ use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, recor
 use tidegate_edge::ingest::decode::{is_json, json_text};
 use tidegate_storage::outbox::{Damage, Seq, Stopped, Stored, Which};
 
-/// Characters of an event's data in a table.
+/// Maximum number of characters of event data shown in the table.
 const DATA_CHARS_MAX: usize = 60;
 
 pub(super) const AFTER_PEEK: &str = "\
-  tidegate outbox peek                 the 20 oldest events that wait, of each lane
+  tidegate outbox peek                 the 20 oldest undelivered events of each lane
   tidegate outbox peek alarms --device press-7 --limit 5
   tidegate outbox peek --type '*.alarm' --since 2026-12-01T08:00:00Z --json
 
-The gateway must be stopped; what a running one delivers `tidegate tail` shows.";
+The gateway must be stopped. To see the events that a running gateway delivers, use \"tidegate tail\".";
 
 pub(super) const AFTER_EXPORT: &str = "\
-Writes what waits for Pulsar, one CloudEvent in JSON a line, lane by lane and in order. Nothing is changed. What cannot be read any
-more is left out, and named on standard error. To carry the events of a gateway that will not run again to another one:
+Writes the undelivered events as one JSON CloudEvent per line, lane by lane and in order, without changing the outbox.
+Unreadable events are skipped and reported on standard error. To move the events of a broken gateway to another one:
 
   tidegate outbox export --data-dir /mnt/card/var/lib/tidegate >press-7.ndjson
   tidegate outbox import press-7.ndjson          on the other gateway, while it is stopped
 
-A running gateway takes the file as well, unless it is too large for one request:
+A running gateway also accepts the file, if it fits in one request:
   curl -H 'content-type: application/x-ndjson' --data-binary @press-7.ndjson \\
        http://127.0.0.1:8800/v1/events
 
-Do not start the old one again: it would deliver them too. The file is neither compressed nor encrypted.";
+Do not start the old gateway again, or it will deliver the same events. The file is neither compressed nor encrypted.";
 
-/// Which events.
+/// Event filters shared by `outbox peek` and `outbox export`.
 #[derive(Args, Clone, Debug)]
 pub struct FilterArgs {
-    /// Only this lane; can be repeated
+    /// Read only this lane; can be repeated
     #[arg(value_name = "LANE")]
     lanes: Vec<String>,
-    /// From this sequence of the lane on
+    /// Start at this sequence number in each lane
     #[arg(long, value_name = "SEQ", default_value_t = 1)]
     from: Seq,
-    /// Only events of this device (the event's subject)
+    /// Only events from this device (the event's subject)
     #[arg(long)]
     device: Option<String>,
-    /// Only events of this type; `*` stands for any characters
+    /// Only events of this type; `*` matches any characters
     #[arg(long = "type", value_name = "TYPE")]
     ty: Option<String>,
-    /// Only events that were accepted at this time (2026-12-01T08:00:00Z) or later
+    /// Only events accepted at or after this time, such as 2026-12-01T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = Timestamp::parse)]
     since: Option<Timestamp>,
-    /// Only events that were accepted before this time
+    /// Only events accepted before this time
     #[arg(long, value_name = "TIME", value_parser = Timestamp::parse)]
     until: Option<Timestamp>,
-    /// Also events that were delivered and are still there
+    /// Include delivered events that are still on disk
     #[arg(long)]
     all: bool,
 }
 
-/// A few events.
 #[derive(Args, Clone, Debug)]
 pub struct PeekArgs {
     #[command(flatten)]
     filter: FilterArgs,
-    /// Most events of a lane
+    /// Maximum number of events per lane
     #[arg(short = 'n', long, default_value_t = 20)]
     limit: usize,
-    /// Print them whole, one CloudEvent in JSON a line
+    /// Print events in full, as one JSON CloudEvent per line
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     place: PlaceArgs,
 }
 
-/// All events.
 #[derive(Args, Clone, Debug)]
 pub struct ExportArgs {
     #[command(flatten)]
@@ -89,7 +87,7 @@ pub struct ExportArgs {
 }
 
 impl FilterArgs {
-    /// Calls `seen` with each event that is wanted, until that wants no more of its lane.
+    /// Calls `seen` for each matching event. `ControlFlow::Break` skips the rest of the current lane.
     fn each(
         &self,
         stopped: &Stopped,
@@ -97,7 +95,7 @@ impl FilterArgs {
     ) -> Result<(), CliError> {
         let known = stopped.lanes();
         if let Some(lane) = self.lanes.iter().find(|lane| !known.contains(lane)) {
-            return Err(CliError::usage(format!("there is no lane {lane}; there are: {}", known.join(", "))));
+            return Err(CliError::usage(format!("unknown lane {lane}; the outbox has these lanes: {}", known.join(", "))));
         }
         let which = if self.all { Which::All } else { Which::Waiting };
         for lane in if self.lanes.is_empty() { &known } else { &self.lanes } {
@@ -105,13 +103,13 @@ impl FilterArgs {
                 Ok((event, _)) if self.wants(stored, &event) => seen(lane, stored, &event),
                 Ok(_) => ControlFlow::Continue(()),
                 Err(e) => {
-                    eprintln!("tidegate: {lane}/{}: {e}; it is left out", stored.seq);
+                    eprintln!("tidegate: skipped the unreadable event {lane}/{}: {e}", stored.seq);
                     ControlFlow::Continue(())
                 }
             };
             let damaged = stopped.read(lane, self.from, which, look).map_err(CliError::temporary)?;
             for Damage { gap, events, why } in damaged {
-                eprintln!("tidegate: {lane}: {events} events from {} to {} are left out: {why}", gap.0, gap.1);
+                eprintln!("tidegate: {lane}: skipped {events} damaged events from {} to {}: {why}", gap.0, gap.1);
             }
         }
         Ok(())
@@ -145,7 +143,7 @@ pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
     if args.json {
         print(&String::from_utf8_lossy(&lines));
     } else if rows.is_empty() {
-        print("there are no such events\n");
+        print("no matching events\n");
     } else {
         print(&table(&["EVENT", "ACCEPTED", "DEVICE", "TYPE", "DATA"], &rows));
     }
@@ -154,7 +152,7 @@ pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
 
 fn row(lane: &str, stored: &Stored, event: &EventRef<'_>) -> Vec<String> {
     let text = match std::str::from_utf8(event.data) {
-        // What a device sends must not move a terminal's cursor.
+        // Control characters in device data must not reach the terminal.
         Ok(text) => text.chars().take(DATA_CHARS_MAX + 1).map(|c| if c.is_control() { ' ' } else { c }).collect(),
         Err(_) => format!("{} bytes", event.data.len()),
     };
@@ -175,15 +173,15 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CliError> {
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     match written.and_then(|()| out.flush()) {
-        // Whoever closed the pipe does not want to read on.
+        // Ignore a closed pipe (`| head`).
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-        written => written.map_err(|e| CliError::temporary(format!("the events cannot be written: {e}")))?,
+        written => written.map_err(|e| CliError::temporary(format!("cannot write the events to standard output: {e}")))?,
     }
     eprintln!("{events} events");
     Ok(())
 }
 
-/// The event as a line that `import` and POST /v1/events take, its data byte for byte.
+/// Encodes an event as one line for `import` or `POST /v1/events`, preserving its data byte for byte.
 fn line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
     let time = event.time.to_string();
     let attributes = [
@@ -198,7 +196,8 @@ fn line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
     ]
     .into_iter()
     .filter_map(|(name, value)| Some((name, value?)));
-    // With one attribute too many, or the same twice, the event would be refused wherever it is to go.
+    // Omit the lane attribute if it would be a duplicate or exceed the extension limit, because the event would then be
+    // rejected.
     let has_room =
         event.extensions().count() < EXTENSIONS_MAX && event.extensions().all(|(name, _)| name != LANE_ATTRIBUTE);
     let lane = has_room.then_some((LANE_ATTRIBUTE, lane));
@@ -207,12 +206,12 @@ fn line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
         out += &format!("{}:{},", serde_json::Value::from(name), serde_json::Value::from(value));
     }
     let raw = raw_json(event).map(|data| format!("{out}\"data\":{data}}}\n"));
-    // Deeply nested data would be too deep within an event.
+    // Fall back to base64 if embedding the data would exceed the JSON nesting limit.
     let whole = raw.filter(|line| json_text(line.as_bytes()).is_ok());
     whole.unwrap_or_else(|| format!("{out}\"data_base64\":\"{}\"}}\n", STANDARD.encode(event.data))).into_bytes()
 }
 
-/// The data, if it is JSON that comes back as it is from within a line.
+/// Returns the data if it is JSON that survives being embedded in a single line unchanged.
 fn raw_json<'e>(event: &EventRef<'e>) -> Option<&'e str> {
     let text = std::str::from_utf8(event.data).ok()?;
     let one_line = event.datacontenttype.is_some_and(is_json) && !text.contains(['\n', '\r']);
@@ -229,7 +228,7 @@ mod tests {
     use tidegate_common::event::testing::sample;
     use tidegate_edge::ingest::decode::{Context, Format, decode};
 
-    /// The event as it is taken from its line.
+    /// Prints `event` as a line and decodes it again.
     fn back(event: &Event) -> Event {
         let context = Context {
             node: "n".into(),

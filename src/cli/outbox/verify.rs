@@ -1,4 +1,4 @@
-//! `tidegate outbox verify`: reads all that a stopped gateway has on disk.
+//! `tidegate outbox verify`: reads a stopped gateway's entire outbox to find corruption.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -9,21 +9,20 @@ use super::PlaceArgs;
 use tidegate_storage::outbox::dead::Letters;
 use tidegate_storage::outbox::{Codec, Verified};
 
-/// Damaged places of a lane that are listed.
+/// Maximum number of damaged ranges listed per lane.
 const PLACES_MAX: usize = 20;
 
 pub(super) const AFTER: &str = "\
-Every block is read, its checksum compared, and what is compressed or encrypted is opened. Nothing is changed: what is damaged the
-gateway finds at its next start or when it gets there, enters it into its account of losses, and goes on with the rest.
+Reads every block, verifies its checksum, and decompresses or decrypts it. Nothing is changed. The gateway detects
+damaged data at its next start or when delivery reaches it, records it in the loss log, and continues with the rest.
 
-Exit codes: 0 all is whole; 1 something is damaged; 64 there is no outbox; 75 the gateway runs, or the disk cannot be read.";
+Exit codes: 0 no damage; 1 damage was found; 64 no outbox; 75 the gateway is running, or the disk is unreadable.";
 
-/// How to print.
 #[derive(Args, Clone, Debug)]
 pub struct VerifyArgs {
     #[command(flatten)]
     place: PlaceArgs,
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 }
@@ -42,7 +41,7 @@ pub(super) fn run(args: &VerifyArgs) -> Result<(), CliError> {
     let damaged: u64 = lanes.iter().flat_map(|(_, lane)| &lane.damaged).map(|damage| damage.events).sum();
     match damaged + bad.len() as u64 {
         0 => Ok(()),
-        damaged => Err(CliError { code: EXIT_FAILED, message: format!("{damaged} events cannot be read any more") }),
+        damaged => Err(CliError { code: EXIT_FAILED, message: format!("{damaged} events are damaged and cannot be read") }),
     }
 }
 
@@ -52,7 +51,7 @@ fn shown(lanes: &[(String, Verified)], letters: usize, bad: &[String]) -> String
         let numbers = [found.stores, found.events, found.bytes, damaged, found.lost];
         std::iter::once(lane.clone()).chain(numbers.iter().map(u64::to_string)).collect()
     };
-    let head = ["LANE", "STORES", "WHOLE EVENTS", "BYTES", "DAMAGED", "LOST BEFORE"];
+    let head = ["LANE", "SEGMENTS", "INTACT EVENTS", "BYTES", "DAMAGED", "LOST BEFORE"];
     let mut out = table(&head, &lanes.iter().map(row).collect::<Vec<_>>());
     for (lane, found) in lanes {
         for damage in found.damaged.iter().take(PLACES_MAX) {
@@ -60,7 +59,7 @@ fn shown(lanes: &[(String, Verified)], letters: usize, bad: &[String]) -> String
             out += &format!("{lane}: {} events from {first} to {last}: {}\n", damage.events, damage.why);
         }
         if found.damaged.len() > PLACES_MAX {
-            out += &format!("{lane}: {} further places; --json lists them\n", found.damaged.len() - PLACES_MAX);
+            out += &format!("{lane}: {} more damaged ranges; use --json to list them all\n", found.damaged.len() - PLACES_MAX);
         }
     }
     out += &format!("{letters} dead letters, {} of them damaged\n", bad.len());

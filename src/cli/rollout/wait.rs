@@ -1,4 +1,4 @@
-//! Waits until roll-outs are over, and tells how they go.
+//! Implements `--wait`: polls rollouts until they finish, and prints their progress.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,31 +14,29 @@ use crate::{CliError, EXIT_TEMPORARY, nodes};
 use tidegate_common::sys::tasks;
 use tidegate_config::units::parse_duration;
 
-/// Exit code: it is over and stands, and not all that it was for run it.
+/// Exit code for a rollout that completed without reaching all of its gateways.
 const EXIT_IN_PART: u8 = 2;
 
-/// Exit code: Ctrl-C, as shells show it (128 + SIGINT).
+/// Exit code after Ctrl-C, following the shell convention (128 + SIGINT).
 const EXIT_INTERRUPTED: u8 = 130;
 
-/// How often a roll-out that is waited for is asked about.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// How long the cloud may be away while a roll-out is waited for: another process takes over.
+/// How long the cloud may be unreachable during the wait, long enough for another process to take over.
 const AWAY_MAX: Duration = Duration::from_secs(120);
 
-/// Gateways that are told of by name.
+/// Maximum number of gateways that are listed by name.
 const NODES_TOLD: usize = 10;
 
-/// A gateway that is waited for is told of after this time; one that refuses, at once.
+/// Delay before a pending gateway is listed. A gateway that rejects its assignment is listed immediately.
 const TELL_AFTER: Duration = Duration::from_secs(10);
 
-/// How to wait.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Wait {
-    /// Wait until it is over, and show how it goes
+    /// Wait until the rollout finishes, and show its progress
     #[arg(long)]
     pub wait: bool,
-    /// Wait no longer than this, such as 10min; the roll-out goes on
+    /// Stop waiting after this time, such as 10min; the rollout continues
     #[arg(long, value_name = "TIME", requires = "wait", value_parser = duration)]
     pub timeout: Option<Duration>,
 }
@@ -47,35 +45,36 @@ fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).map_err(|e| e.to_string())
 }
 
-/// Shows how roll-outs go until all are over; the worst of them decides. Of the gateways in `named` those that do not run
-/// what they were to get are told by name. Ctrl-C ends the waiting alone.
+/// Prints the progress of the rollouts `ids` until all have finished. The worst outcome determines the exit code.
+///
+/// Gateways in `named` that do not run the rollout's target are listed by name. Ctrl-C stops only the waiting.
 pub fn wait(cloud: &Cloud, ids: &[String], named: &[String], timeout: Option<Duration>) -> Result<String, CliError> {
-    let internal = |e: std::io::Error| CliError::internal(format!("cannot wait: {e}"));
+    let internal = |e: std::io::Error| CliError::internal(format!("cannot wait for the rollout: {e}"));
     let (ended, has_ended) = oneshot::channel();
     let mut watch = Watch::new(cloud.clone(), ids, named, timeout);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(internal)?;
     runtime.block_on(async {
-        // Before anything is told: who has read that it waits may end it.
+        // Install the handler before printing anything, so that Ctrl-C works as soon as there is output.
         let mut interrupt = signal(SignalKind::interrupt()).map_err(internal)?;
-        // It may be asking when Ctrl-C comes: the thread ends with the process.
+        // The thread may be blocked in a request at Ctrl-C, so it is not joined and ends with the process.
         let _thread = tasks::thread("wait", move || drop(ended.send(watch.run()))).map_err(internal)?;
         tokio::select! {
             _ = interrupt.recv() => {
-                Err(CliError { code: EXIT_INTERRUPTED, message: format!("not waiting any more; {}", goes_on(ids)) })
+                Err(CliError { code: EXIT_INTERRUPTED, message: format!("stopped waiting; {}", goes_on(ids)) })
             }
-            done = has_ended => done.unwrap_or_else(|_| Err(CliError::internal("the thread that waits has ended"))),
+            done = has_ended => done.unwrap_or_else(|_| Err(CliError::internal("the thread that polls the rollout ended unexpectedly"))),
         }
     })
 }
 
 fn goes_on(ids: &[String]) -> String {
     let each = |verb: &str| ids.iter().map(|id| format!("\n  tidegate rollout {verb} {id}")).collect::<String>();
-    format!("the roll-out goes on. Look at it, or take it back:{}{}", each("show"), each("abort"))
+    format!("the rollout continues. To inspect or abort it:{}{}", each("show"), each("abort"))
 }
 
 struct Watch {
     cloud: Cloud,
-    /// Those that are not over, and what was told of them.
+    /// The unfinished rollouts by ID, with the progress already printed for each.
     open: BTreeMap<String, Told>,
     ids: Vec<String>,
     named: Vec<String>,
@@ -86,9 +85,9 @@ struct Watch {
 #[derive(Default)]
 struct Told {
     line: String,
-    /// Why gateways cannot take it was told.
+    /// Number of the rollout's problems that have been printed.
     problems: usize,
-    /// By gateway that is waited for: since when, and what was told of it.
+    /// For each pending gateway: when it was first seen pending, and the last line printed about it.
     nodes: BTreeMap<String, (Option<Instant>, String)>,
 }
 
@@ -125,12 +124,12 @@ impl Watch {
                     let open: Vec<String> = self.open.keys().cloned().collect();
                     let last: String = over.into_iter().map(|(_, text)| text).collect();
                     let waited = self.begun.elapsed().as_secs();
-                    return Err(CliError::temporary(format!("{last}not over after {waited} s; {}", goes_on(&open))));
+                    return Err(CliError::temporary(format!("{last}timed out after {waited} s; {}", goes_on(&open))));
                 }
                 std::thread::sleep(ASK_EVERY);
             }
         }
-        // Of several the worst: failed, done in part, done.
+        // Report the worst outcome: failed, then partially complete, then complete.
         let code = over
             .iter()
             .map(|(code, _)| *code)
@@ -142,7 +141,7 @@ impl Watch {
         }
     }
 
-    /// Which of the named gateways do not run what they were to get.
+    /// Lists the gateways in `named` that do not run the rollout's target.
     fn not_done(&self, code: u8, rollout: &Value) -> String {
         let mut out = String::new();
         if code != EXIT_IN_PART {
@@ -152,14 +151,14 @@ impl Watch {
             let Ok(node) = self.cloud.get(&format!("/v1/nodes/{}", encode(name))) else { continue };
             if !has(&node, rollout) {
                 let other = node["rollout"].as_str().map(|id| format!(", in {id}")).unwrap_or_default();
-                let _ = writeln!(out, "  not done: {name}: {}{other}", nodes::state(&node)); // into a string: cannot fail
+                let _ = writeln!(out, "  not updated: {name}: {}{other}", nodes::state(&node)); // writing to a string cannot fail
             }
         }
         out
     }
 }
 
-/// Whether a gateway runs what the roll-out brings, as far as it has told.
+/// Returns `true` if the gateway has reported that it runs the rollout's document or model version.
 fn has(node: &Value, rollout: &Value) -> bool {
     let model = &rollout["model"];
     if !model.is_object() {
@@ -170,12 +169,12 @@ fn has(node: &Value, rollout: &Value) -> bool {
         Some("off") => "off",
         _ => "active",
     };
-    let told = node["models"]["told"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let told = node["models"]["reported"].as_array().map(Vec::as_slice).unwrap_or_default();
     told.iter()
         .any(|told| told["name"] == model["name"] && told["version"] == model["version"] && told["outcome"] == done)
 }
 
-/// The exit code of a roll-out that is over, or stands still.
+/// Returns the exit code if the rollout has completed, was aborted or is paused.
 fn ended(rollout: &Value) -> Option<u8> {
     match &*stage(rollout) {
         "completed" if not_done(rollout) == 0 => Some(0),
@@ -185,26 +184,26 @@ fn ended(rollout: &Value) -> Option<u8> {
     }
 }
 
-/// Of those that it was for: were passed over, failed, are away, or have not said what became of it.
+/// Counts the target gateways that were skipped, failed, are offline or have not reported.
 pub fn not_done(rollout: &Value) -> u64 {
     let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
     number("held") + number("members").saturating_sub(number("succeeded"))
 }
 
 impl Told {
-    /// What has changed since it was told last.
+    /// Returns the progress lines that have changed since the previous call.
     fn news(&mut self, rollout: &Value, begun: Instant) -> Vec<String> {
         let mut news = Vec::new();
         let mut now = line(rollout);
         if rollout["waits_for_approval"] == true {
             let id = name_of(rollout);
-            let _ = write!(now, "; then it waits for: tidegate rollout approve {id}"); // into a string: cannot fail
+            let _ = write!(now, "; the next wave needs: tidegate rollout approve {id}"); // writing to a string cannot fail
         }
         if now != self.line {
             news.push(now.clone());
             self.line = now;
         }
-        // Their words change with every event of the log: each is told once.
+        // The text of a problem changes with every log event, so track problems by count to print each only once.
         let problems = rollout["problems"].as_array().map(Vec::as_slice).unwrap_or_default();
         let untold = problems.iter().skip(self.problems).filter_map(serde_json::Value::as_str);
         news.extend(untold.map(|problem| format!("  {problem}")));

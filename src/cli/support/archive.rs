@@ -1,14 +1,13 @@
-//! A small .tar.gz in memory: the ustar format (POSIX.1-1988), plain files in one directory.
+//! Builds a small `.tar.gz` in memory, in ustar format (POSIX.1-1988), with regular files in one directory.
 
 use std::io::{self, Write as _};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-/// Everything in a tar file comes in blocks of this size.
+/// Block size of the tar format. Headers and file contents are padded to it.
 const BLOCK: usize = 512;
 
-/// An archive being written.
 pub struct Archive {
     directory: String,
     modified_s: u64,
@@ -16,19 +15,19 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// An empty one, whose files lie in `directory`.
+    /// Creates an empty archive whose files are placed in `directory`.
     pub fn new(directory: &str, modified_s: u64) -> Self {
         Self { directory: directory.to_owned(), modified_s, out: GzEncoder::new(Vec::new(), Compression::default()) }
     }
 
-    /// Adds a file that its owner alone may read.
+    /// Adds a file with mode 0600.
     pub fn add(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
         self.out.write_all(&self.header(name, content.len())?)?;
         self.out.write_all(content)?;
         self.out.write_all(&[0; BLOCK][..content.len().next_multiple_of(BLOCK) - content.len()])
     }
 
-    /// The whole.
+    /// Writes the end-of-archive marker and returns the compressed bytes.
     pub fn finish(mut self) -> io::Result<Vec<u8>> {
         self.out.write_all(&[0; 2 * BLOCK])?;
         self.out.finish()
@@ -42,16 +41,16 @@ impl Archive {
                 place.copy_from_slice(text.as_bytes());
                 Ok(())
             }
-            _ => Err(io::Error::other(format!("{text:?} does not fit into a tar file"))),
+            _ => Err(io::Error::other(format!("{text:?} is too long for a tar header field"))),
         };
         put(0, 100, &name)?;
         put(100, 8, "0000600")?;
-        put(108, 8, "0000000")?; // user and group: root, as good as any
+        put(108, 8, "0000000")?; // user and group ID: root
         put(116, 8, "0000000")?;
         put(124, 12, &format!("{size:011o}"))?;
         put(136, 12, &format!("{:011o}", self.modified_s))?;
-        put(148, 8, "        ")?; // the checksum counts as blanks
-        put(156, 1, "0")?; // a file
+        put(148, 8, "        ")?; // the checksum field counts as spaces while summing
+        put(156, 1, "0")?; // type flag: regular file
         put(257, 8, "ustar\x0000")?;
         let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
         header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());

@@ -1,7 +1,7 @@
-//! `tidegate support-bundle`: one file with what somebody needs who is to help, and without any secret or event.
+//! `tidegate support-bundle`: collects diagnostics into one archive that contains no secrets or events.
 //!
-//! The configuration goes through the table of its keys, which hides what is secret by its kind; the text of files and of what was
-//! pushed is never copied. Everything else passes [`scrub`] once more.
+//! The configuration is printed through its key table, which hides secret values by type. The text of configuration
+//! files and pushed documents is never copied. Everything else is filtered by [`redact`].
 
 mod archive;
 mod parts;
@@ -21,26 +21,26 @@ use super::{CliError, ConfigArgs, print};
 use tidegate_common::sys::clock::Clock;
 
 pub const AFTER: &str = "\
-In it: the configuration without secrets, what `tidegate doctor` says, status and metrics of the running gateway, its log, versions,
-limits, sizes of the data directory. Not in it: tokens, passwords, keys, events, the text of files that were pushed. What looks like
-a secret is replaced by (removed). Read it before you give it away: names of devices and hosts are in it.
-Without --config it is about what `tidegate doctor` looks at.
+The bundle contains the configuration without secrets, the output of \"tidegate doctor\", the status and metrics of the
+running gateway, its log, versions, limits, and the sizes of the data directories. It contains no tokens, passwords,
+keys, events or pushed documents. Anything that looks like a secret is replaced by (removed). Review the bundle before
+you share it, because it includes device and host names. Without --config, it uses the same configuration as \"tidegate
+doctor\".
 
   sudo tidegate support-bundle
   tar xzOf tidegate-support-*.tar.gz | less
 
-Exit codes: 0 written, 64 command line, 75 the file cannot be written.";
+Exit codes: 0 written; 64 invalid command line; 75 the file cannot be written.";
 
-/// What goes in, and where it is written.
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub struct SupportArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// The file to write, which must not exist; by default tidegate-support-DATE.tar.gz here
+    /// Output file, which must not exist yet [default: ./tidegate-support-DATE.tar.gz]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// The log, if it is not where the service puts it
+    /// Log file to include, if the log is not in the service's default location
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
 }
@@ -51,11 +51,11 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     let out = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{}.tar.gz", name(now_s))));
     let wrong = |e: io::Error| match e.kind() {
         io::ErrorKind::AlreadyExists => {
-            CliError::usage(format!("{} is there already; give another name with --out", out.display()))
+            CliError::usage(format!("{} already exists; choose another name with --out", out.display()))
         }
-        _ => CliError::temporary(format!("cannot write {}: {e}; give another place with --out", out.display())),
+        _ => CliError::temporary(format!("cannot write {}: {e}; choose another location with --out", out.display())),
     };
-    // First: nobody waits for fifteen seconds to hear that there is no place for it. Nobody else may read it at any time.
+    // Create the file first, so that a bad path fails before 15 seconds of checks. It is private from the start.
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&out).map_err(wrong)?;
     let subject = Subject::of(args.config.config.as_deref(), None);
     if let Some(note) = subject.note() {
@@ -71,17 +71,15 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// One file of the bundle.
 pub struct Part {
-    /// Its name.
     pub name: &'static str,
-    /// What it is, in a few words.
+    /// Short description for the table of contents.
     pub about: &'static str,
-    /// Its text; without secrets once it has passed [`Scrub`].
+    /// File content, which is free of secrets only after it has passed through [`Redactor`].
     pub text: String,
 }
 
-/// The parts, and who takes out of them what must not be seen.
+/// The bundle's files, with secrets removed.
 pub struct Gathered {
     parts: Vec<Part>,
 }
@@ -110,7 +108,7 @@ fn contents(out: &Path, gathered: &Gathered) -> String {
     let line = |part: &Part| format!("  {:<20} {:>8} bytes  {}\n", part.name, part.text.len(), part.about);
     let lines: String = gathered.parts.iter().map(line).collect();
     format!(
-        "{}\n{lines}Secrets were taken out; only you can read the file. Look through it before you give it away.\n",
+        "{}\n{lines}Secrets were removed, and only you can read the file. Review it before you share it.\n",
         out.display()
     )
 }

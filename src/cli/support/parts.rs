@@ -1,4 +1,4 @@
-//! What goes into the bundle, and where it comes from. What cannot be had is said in its place: that is worth knowing too.
+//! Collects the files of a support bundle. If a source is unavailable, its file contains the error instead.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -21,18 +21,18 @@ use tidegate_config::edge::Secret;
 use tidegate_config::mode::Loaded;
 use tidegate_config::{CloudConfig, EdgeConfig, diff};
 
-/// Most of a log that is taken: its end.
+/// Maximum number of bytes included from the end of a log.
 const LOG_BYTES_MAX: u64 = 4 << 20;
-/// Lines asked of the journal, and how long it may take.
+/// Number of lines requested from journalctl.
 const LOG_LINES: &str = "5000";
 const JOURNAL_MAX: Duration = Duration::from_secs(10);
 
-/// Largest file with a token or password that is read, to know what must not be seen.
+/// Maximum number of bytes read from a token or password file in order to redact its content.
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 
-/// What is known of the process that is looked at.
+/// The information about a gateway or cloud process that goes into the bundle.
 struct Known {
-    /// "edge" or "cloud": so are its service and its log called.
+    /// "edge" or "cloud", as used in the names of the service and its log file.
     role: &'static str,
     listen: SocketAddr,
     data: Vec<PathBuf>,
@@ -41,13 +41,13 @@ struct Known {
     secrets: Vec<String>,
 }
 
-/// Everything, without secrets. Takes as long as the doctor, some 15 s at most, and the journal.
+/// Collects and redacts all files. Takes up to about 15 s for the doctor's checks, plus the time to read the journal.
 pub fn gather(subject: &Subject, log: Option<&Path>) -> Gathered {
     let report = doctor::examine(subject);
     let part = |name, about, text| Part { name, about, text };
     let mut parts = vec![
-        part("versions.txt", "the program, the system", versions()),
-        part("doctor.txt", "what is wrong", format!("{}\n{}", report.of, doctor::list(&report.findings))),
+        part("versions.txt", "Tidegate and system versions", versions()),
+        part("doctor.txt", "output of tidegate doctor", format!("{}\n{}", report.of, doctor::list(&report.findings))),
     ];
     let mut secrets: Vec<String> = subject.env.secrets().map(str::to_owned).collect();
     let role = match subject.load() {
@@ -60,17 +60,17 @@ pub fn gather(subject: &Subject, log: Option<&Path>) -> Gathered {
                 Ok(Holder::Process(pid)) => pid,
                 _ => None,
             });
-            parts.push(part("configuration.txt", "what differs from the defaults", known.configuration));
-            parts.push(part("status.json", "what the process says of itself", page(known.listen, "/v1/status")));
-            parts.push(part("metrics.txt", "its metrics", page(known.listen, "/metrics")));
-            parts.extend(known.outbox.map(|text| part("outbox.txt", "what waits on the disk", text)));
-            parts.push(part("data.txt", "sizes of the data", sizes(&known.data)));
-            parts.push(part("limits.txt", "what the system lets it have", limits(pid, &known.data)));
+            parts.push(part("configuration.txt", "settings that differ from the defaults", known.configuration));
+            parts.push(part("status.json", "status of the running process", page(known.listen, "/v1/status")));
+            parts.push(part("metrics.txt", "metrics of the running process", page(known.listen, "/metrics")));
+            parts.extend(known.outbox.map(|text| part("outbox.txt", "backlog of each lane", text)));
+            parts.push(part("data.txt", "sizes of the data directories", sizes(&known.data)));
+            parts.push(part("limits.txt", "resource limits and free space", limits(pid, &known.data)));
             secrets.extend(known.secrets);
             known.role
         }
         Err(errors) => {
-            parts.push(part("configuration.txt", "its mistakes", errors.to_string()));
+            parts.push(part("configuration.txt", "configuration errors", errors.to_string()));
             let text = subject.file.as_deref().and_then(read_secret).unwrap_or_default();
             secrets.extend(secrets_in(&text));
             "edge"
@@ -91,9 +91,9 @@ fn edge(running: pushed::InEffect, own: &EdgeConfig) -> Known {
         let _ = writeln!(text, "# {note}");
     }
     for change in diff::configurations(&EdgeConfig::default(), &running.config) {
-        // Arguments of programs may be anything.
+        // The arguments of a command line may contain secrets.
         let is_program = change.key == "downlink.health_command";
-        let value = if is_program { "(a program; not shown)" } else { &change.new };
+        let value = if is_program { "(a command line; not shown)" } else { &change.new };
         let _ = writeln!(text, "{} = {value}", change.key);
     }
     let mut secrets: Vec<String> = read_secret(&own.node.data_dir.join(local_token::FILE)).into_iter().collect();
@@ -137,7 +137,7 @@ fn cloud(config: &CloudConfig) -> Known {
     }
 }
 
-/// The secret itself, to be looked for in everything else.
+/// Returns the plain values of an inline secret and of a secret file, so that they can be redacted everywhere.
 fn secret(given: Option<&Secret>, file: Option<&Path>) -> Vec<String> {
     given.map(|secret| secret.reveal().to_owned()).into_iter().chain(file.and_then(read_secret)).collect()
 }
@@ -148,8 +148,8 @@ fn read_secret(path: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Of a file that is no valid configuration: what stands in quotes on lines about tokens and passwords, or in the files that are
-/// named there.
+/// Extracts likely secrets from an invalid configuration: quoted values on lines that mention tokens or passwords, or
+/// the contents of the files that they name.
 fn secrets_in(text: &str) -> Vec<String> {
     let lines = text.lines().filter(|line| line.contains("token") || line.contains("password"));
     let quoted = lines.flat_map(|line| line.split(['"', '\'']).skip(1).step_by(2));
@@ -173,7 +173,7 @@ fn limits(pid: Option<u32>, data: &[PathBuf]) -> String {
     let file = |path: String| fs::read_to_string(&path).unwrap_or_else(|e| format!("{path}: {e}\n"));
     let process = pid.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
     let whose = pid
-        .map_or("it does not run, or may not be looked at; this command's".to_owned(), |pid| format!("process {pid}"));
+        .map_or("limits of this command (the process is not running or not accessible)".to_owned(), |pid| format!("process {pid}"));
     let memory = file("/proc/meminfo".to_owned()).lines().take(3).collect::<Vec<_>>().join("\n");
     let mut text = format!("{whose}:\n{}\n{memory}\n\n", file(format!("/proc/{process}/limits")));
     if pid.is_some() {
@@ -187,9 +187,9 @@ fn limits(pid: Option<u32>, data: &[PathBuf]) -> String {
     text
 }
 
-/// Levels of directories whose sizes are told: a lane's stores and a model's versions are the last.
+/// Directory depth down to which sizes are listed, enough for a lane's segments and a model's versions.
 const LEVELS: usize = 3;
-/// Most lines of that.
+/// Maximum number of directories in the size listing.
 const SIZES_MAX: usize = 2000;
 
 fn sizes(data: &[PathBuf]) -> String {
@@ -214,10 +214,10 @@ fn log_of(role: &str, given: Option<&Path>) -> String {
         Ok(text) if !text.trim().is_empty() => return text,
         _ => {}
     }
-    // OpenRC.
+    // OpenRC logs to a file instead of the journal.
     let path = PathBuf::from(format!("/var/log/tidegate/{role}.log"));
     end_of(&path).unwrap_or_else(|e| {
-        format!("neither the journal of {unit} nor {} ({e}) tells anything; name the log with --log\n", path.display())
+        format!("no log found in the journal of {unit} or in {} ({e}); pass the log file with --log\n", path.display())
     })
 }
 
@@ -247,7 +247,7 @@ fn journal(unit: &str) -> io::Result<String> {
         let _ = tell.send(read.transpose().map(|_| bytes));
     })?;
     let bytes = told.recv_timeout(JOURNAL_MAX).map_err(io::Error::other);
-    // It has said all that is wanted, or it hangs.
+    // At this point journalctl has either delivered enough output or is hung.
     let _ = child.kill();
     child.wait()?;
     bytes?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())

@@ -1,52 +1,55 @@
-//! Takes secrets out of text that was not written by our own table of keys: logs, status pages, errors.
-//! Twice: what this gateway is known to keep secret, wherever it stands; and whatever looks like a secret.
+//! Removes secrets from free-form text such as logs, status pages and errors.
+//!
+//! The first pass replaces this gateway's known secrets wherever they occur. The second replaces anything that looks
+//! like a secret.
 
 use regex_lite::Regex;
 
-/// What stands in a secret's place.
+/// Placeholder that replaces a secret.
 const REMOVED: &str = "(removed)";
 
-/// A known secret shorter than this is a word that may stand anywhere; patterns still find it behind its name.
+/// Minimum length of a known secret that is replaced everywhere. Shorter ones could be ordinary words, and are left to
+/// the patterns.
 const KNOWN_MIN: usize = 6;
 
-/// Patterns, and what is left of their matches.
+/// Regular expressions that match likely secrets, each with its replacement.
 const LOOKS: [(&str, &str); 7] = [
-    // Secret keys, as PEM.
+    // Private keys in PEM format.
     (r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\z)", REMOVED),
     // JSON web tokens.
     (r"\beyJ[A-Za-z0-9_-]{4,}\.[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]*)?", REMOVED),
-    // Users and passwords in URLs, and what follows a question mark there.
+    // User names and passwords in URLs, and query strings.
     (r"(://)[^/\s@]+@", "${1}(removed)@"),
     (r#"(://[^\s?"'<>]+\?)[^\s"'<>]+"#, "${1}(removed)"),
-    // Headers.
+    // Values of `Authorization` headers.
     (r"(?i)\b(bearer|basic)\s+[A-Za-z0-9+/_.~=-]{8,}", "${1} (removed)"),
-    // Hashes of passwords (PHC strings).
+    // Password hashes (PHC strings).
     (r"\$(argon2[a-z]*|scrypt|pbkdf2[a-z0-9-]*|2[aby])\$[^\s\x22']+", REMOVED),
-    // token = "…", "password":"…", --api-key …, secret: …
+    // Values assigned to secret-sounding names: token = "…", "password":"…", --api-key …, secret: …
     (
         r#"(?i)((?:password|passwd|passphrase|secret|token|api[_-]?key|access[_-]?key|private[_-]?key|credentials?|token_sha256)["']?\s*[=:]\s*\[?\s*|--(?:password|token|secret|api-key)[= ])("[^"\n]*"|'[^'\n]*'|[^\s,;"'\]}]+)"#,
         "${1}(removed)",
     ),
 ];
 
-/// Knows the secrets of one configuration.
+/// Removes the secrets of one configuration, and anything that looks like a secret, from text.
 pub struct Scrub {
     known: Vec<String>,
     looks: Vec<(Regex, &'static str)>,
 }
 
 impl Scrub {
-    /// `known`: secrets in plain text. Lines of them count one by one.
+    /// Creates a redactor for the plain-text secrets in `known`. Each line of a secret is matched separately.
     pub fn new(known: impl IntoIterator<Item = String>) -> Self {
         let lines = known.into_iter().flat_map(|text| text.lines().map(|l| l.trim().to_owned()).collect::<Vec<_>>());
         let mut known: Vec<String> = lines.filter(|line| line.len() >= KNOWN_MIN).collect();
-        // One may be the beginning of another.
+        // Replace the longest first, because one secret may be a prefix of another.
         known.sort_unstable_by_key(|secret| std::cmp::Reverse(secret.len()));
-        let looks = LOOKS.iter().map(|(pattern, left)| (Regex::new(pattern).expect("a test compiles them"), *left));
+        let looks = LOOKS.iter().map(|(pattern, left)| (Regex::new(pattern).expect("the patterns are valid, as a unit test checks"), *left));
         Self { known, looks: looks.collect() }
     }
 
-    /// The text without them.
+    /// Returns `text` with all secrets replaced.
     pub fn clean(&self, text: &str) -> String {
         let known = self.known.iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), REMOVED));
         self.looks.iter().fold(known, |text, (look, left)| look.replace_all(&text, *left).into_owned())

@@ -1,4 +1,5 @@
-//! Who may do what, and how often. It is looked at before anything of an order is read: who may not learns nothing of it.
+//! Enforces roles and rate limits on API requests. The checks run before the body is read, so an unauthorized client
+//! learns nothing about how its request would fare.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,23 +18,24 @@ use tidegate_common::sys::bucket::Bucket;
 use tidegate_common::sys::watch::Watched;
 use tidegate_config::CloudConfig;
 
-/// Wrong tokens from one address before it has to wait.
+/// Number of invalid tokens from one address before that address is throttled.
 const GUESSES: u32 = 10;
 
-/// The longest wait for whoever guesses.
+/// Maximum delay imposed on an address that keeps sending invalid tokens.
 const GUESS_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Addresses are counted in so many buckets: few enough never to be looked through, and two that share one hardly ever meet.
+/// Number of rate limit buckets that client addresses are hashed into. The table is small enough to need no cleanup,
+/// and active addresses rarely collide.
 const BUCKETS: u64 = 4096;
 
-/// The header in which a client says who it is; only a claim, and marked so.
+/// Header in which a client states its name. The name is recorded as unverified.
 const AUTHOR: &str = "x-tidegate-author";
 
-/// The answer to a page whose name may have been made to lead here.
-const REBOUND: &str = "from this machine ask localhost or an address: a name with a port can be that of any site's page. A proxy here \
-                       passes on its name without the port; an operator's token does as well";
+/// Error text for a request that may be a DNS rebinding attack.
+const REBOUND: &str = "a host name with a port is not accepted from this machine, to prevent DNS rebinding; use localhost, an IP \
+     address or an operator token, or have the local proxy forward the name without the port";
 
-/// See the module. Cheap to clone.
+/// Authenticates, authorizes and rate-limits API requests. Cheap to clone.
 #[derive(Clone)]
 pub struct Access(Arc<Inner>);
 
@@ -48,7 +50,7 @@ struct Inner {
 }
 
 impl Access {
-    /// As `config` says. Blocks on the disk.
+    /// Creates the access control from `config`. Does blocking file I/O.
     pub fn new(config: &CloudConfig) -> Self {
         let full = Bucket::new(config.http.max_requests.into(), Duration::ZERO);
         Self(Arc::new(Inner {
@@ -62,12 +64,13 @@ impl Access {
         }))
     }
 
-    /// Whose request it is, if he may; nobody's name where none is needed.
+    /// Authorizes `request` for `route` and returns the operator's name. The name is empty if no credentials are
+    /// needed.
     pub(super) fn admit(&self, route: &Route, request: &Request) -> Result<String, Problem> {
         if route.role == Role::Guest {
             return Ok(String::new());
         }
-        // Listeners have limits of their own, and may all come at once after a restart.
+        // Stream subscribers have their own limits, and may all reconnect together after a restart.
         if route.path != STREAM {
             self.count(request.peer.from)?;
         }
@@ -83,43 +86,46 @@ impl Access {
                     return Ok(name);
                 }
                 let (is, takes) = (role.text(), route.role.text());
-                let text = format!("{name} has the role {is:?} in control.operators_file, and this takes {takes:?}");
+                let text = format!("operator {name} has the role {is:?} in control.operators_file, but this request requires \
+                     {takes:?}");
                 Err(Problem::new(StatusCode::FORBIDDEN, text))
             }),
         };
         admitted.inspect_err(|problem| {
             let (from, path, reason) = (request.peer.from, request.path.as_str(), problem.parts().1);
-            tracing::warn!(%from, path, reason, "a request was not taken");
+            tracing::warn!(%from, path, reason, "denied an API request");
         })
     }
 
-    /// Without an operators file, anybody on this machine may read everything.
+    /// Returns whether the request is local and there is no operators file. Such a request may read everything.
     fn is_local_read(&self, request: &Request) -> bool {
         self.0.operators.file().is_none() && way_of(request).is_local(request.peer.from)
     }
 
-    /// Whether it may come from a page of any site, in a browser on this machine. By HTTPS the certificate proves the name.
+    /// Returns whether the request may be a DNS rebinding attack through a browser on this machine. With HTTPS, the
+    /// certificate rules that out.
     fn may_be_rebound(&self, request: &Request) -> bool {
         let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
         !self.0.is_encrypted
-            // Where a browser's own connections come from; a sidecar's come from others of 127.0.0.0/8.
+            // Browsers connect from exactly these addresses. Sidecars use other addresses in 127.0.0.0/8.
             && [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].contains(&request.peer.from.to_canonical())
             && host.is_some_and(operators::may_be_rebound)
     }
 
-    /// Who asks. Only wrong tokens have to wait: one that is out of date must not lock out all who share its address.
+    /// Authenticates the request. Only invalid credentials are throttled, so that one stale token cannot lock out
+    /// others at the same address.
     pub(super) fn operator(&self, request: &Request) -> Result<Operator, Problem> {
         let (from, now) = (request.peer.from, self.0.started.elapsed());
         let guesses = || self.0.guesses.lock().unwrap_or_else(PoisonError::into_inner);
         let wait = guesses().wait(from, now);
         if wait.is_some() {
-            // Not every request was counted before, and each token costs a look into the file.
+            // The caller may not have rate-limited this request, and each attempt reads the operators file.
             self.count(from)?;
         }
         judge(&self.0.operators, request).map_err(|denied| {
             if matches!(denied, Denied::Unknown | Denied::Stranger) {
                 if let Some(wait) = wait {
-                    return Problem::too_many("too many wrong tokens came from this address", wait);
+                    return Problem::too_many("too many invalid tokens from this address", wait);
                 }
                 guesses().failed(from, 0, now);
             }
@@ -132,19 +138,20 @@ impl Access {
         })
     }
 
-    /// Tells, as often as it is asked, whether whoever sent `request` is still known: for an answer that has no end.
+    /// Returns a closure that checks whether the credentials of `request` are still valid. Used for streaming
+    /// responses.
     pub(super) fn still_knows(&self, request: &Request) -> impl FnMut() -> bool + Send + Sync + use<> {
         let (access, certificate) = (self.0.clone(), request.peer.certificate);
         let authorization = request.headers.get(header::AUTHORIZATION).and_then(|text| text.to_str().ok());
         let authorization = authorization.map(str::to_owned);
-        // The file may have changed since the request was admitted: the first time it is read in any case.
+        // Always read the file on the first call, because it may have changed since the request was authorized.
         let (mut watched, mut is_first) = (Watched::new(access.operators.file().map(Path::to_owned)), true);
         move || {
             if !watched.changed() && !std::mem::take(&mut is_first) {
                 return true;
             }
             let shown = Shown { authorization: authorization.as_deref(), certificate, claimed: None };
-            // A file that cannot be read says nothing of anybody.
+            // An unreadable operators file does not revoke anyone.
             !matches!(
                 operators::author(&access.operators, Way::default(), shown),
                 Err(Denied::Unknown | Denied::Stranger)
@@ -163,7 +170,7 @@ impl Access {
             bucket.take(1);
             return Ok(());
         }
-        let text = format!("more than {} requests a second came from this address (http.max_requests)", bucket.rate());
+        let text = format!("this address exceeded the limit of {} requests per second (http.max_requests)", bucket.rate());
         Err(Problem::too_many(text, wait))
     }
 }

@@ -1,4 +1,4 @@
-//! `/v1/audit`: what one sink has stored, per stream and in all.
+//! Serves `/v1/audit`: the delivery counters of one sink, per stream and in total.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,35 +13,35 @@ use crate::board::LaneBoard;
 use tidegate_common::event::Timestamp;
 use tidegate_pulsar::names::Stream;
 
-/// Most streams in one answer; the totals always cover all.
+/// Maximum number of streams listed in one response. The totals always cover all streams.
 const STREAMS_MAX: usize = 10_000;
 
-/// The answer. Always: acknowledged = delivered + reported lost + missing.
+/// Response body of `/v1/audit`. The invariant is: acknowledged = delivered + reported lost + missing.
 #[derive(Debug, Serialize)]
 pub struct Answer {
-    /// Whose account this is.
     sink: String,
     totals: Totals,
     streams: Vec<StreamAnswer>,
-    /// Streams beyond the limit of one answer.
+    /// Number of streams omitted because of the response limit.
     streams_left_out: usize,
 }
 
 #[derive(Debug, Default, Serialize)]
 struct Totals {
     streams: usize,
-    /// Events that gateways have accepted, as far as it is known here.
+    /// Number of events that gateways are known to have accepted.
     acknowledged: u64,
     delivered: u64,
-    /// Events that gateways have given up or lost, and said so.
+    /// Number of events that gateways reported as evicted or lost.
     reported_lost: u64,
-    /// Events that did not come, and nobody says why.
+    /// Number of events that did not arrive and that no loss report explains.
     missing: u64,
     duplicates_removed: u64,
     order_violations: u64,
-    /// Stored although it could not be told whether they are new: limits of the audit were reached.
+    /// Number of events stored without a duplicate check, because an audit limit was reached.
     unchecked: u64,
-    /// Stored events that no gateway numbered. Absent when a node is asked for: they belong to none.
+    /// Number of stored events without a gateway sequence number. `None` when filtering by node, because they belong to
+    /// no node.
     without_stream: Option<u64>,
 }
 
@@ -55,10 +55,10 @@ struct StreamAnswer {
     acknowledged: u64,
     delivered: u64,
     reported_lost: u64,
-    /// By reason.
+    /// Lost events, broken down by reason.
     lost: BTreeMap<Box<str>, u64>,
     missing: u64,
-    /// The lowest gaps, first and last sequence of each; not all of them if there are many.
+    /// The lowest gaps, as inclusive ranges of sequence numbers. Long lists are truncated.
     missing_ranges: Vec<(u64, u64)>,
     duplicates_removed: u64,
     order_violations: u64,
@@ -67,7 +67,7 @@ struct StreamAnswer {
     last_at: String,
 }
 
-/// What is asked for.
+/// Builds the audit for the sink, lane and node that `query` selects.
 pub fn answer(shared: &Shared, query: &Query) -> Result<Answer, Problem> {
     let (node, lane) = (query.get("node"), query.get("lane"));
     let limit = query.get("limit").map(|_| query.limit()).transpose()?;
@@ -78,7 +78,7 @@ pub fn answer(shared: &Shared, query: &Query) -> Result<Answer, Problem> {
     let boards = shared.boards.iter().filter(asked);
     for board in boards {
         if let Some(reason) = board.unread() {
-            let text = format!("what {sink} has of lane {} is not known yet: {reason}", board.lane());
+            let text = format!("the audit of lane {} in sink {sink} is not available yet: {reason}", board.lane());
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text));
         }
         let of_node = |name: &str| node.is_none_or(|node| name.split('.').next() == Some(node));
@@ -92,7 +92,7 @@ pub fn answer(shared: &Shared, query: &Query) -> Result<Answer, Problem> {
         }
     }
     if limit.is_some() {
-        // Stable: streams that miss as much stay in the order of their names.
+        // The sort is stable, so streams with equal counts stay ordered by name.
         all.sort_by_key(|(_, summary)| Reverse(summary.missing));
     }
     let left_out = all.len().saturating_sub(limit.unwrap_or(STREAMS_MAX));
@@ -101,13 +101,13 @@ pub fn answer(shared: &Shared, query: &Query) -> Result<Answer, Problem> {
     Ok(Answer { sink: sink.to_owned(), totals, streams, streams_left_out: left_out })
 }
 
-/// The one that is asked for; else the first that is configured.
+/// Returns the requested sink, or the first configured sink by default.
 fn the_sink<'a>(shared: &'a Shared, asked: Option<&str>) -> Result<&'a str, Problem> {
     let mut sinks: Vec<&str> = shared.boards.iter().map(LaneBoard::sink).collect();
     sinks.dedup();
     let found = sinks.iter().find(|sink| asked.is_none_or(|asked| asked == **sink));
     let none = || {
-        let text = format!("there is no sink {:?}; there are {}", asked.unwrap_or_default(), sinks.join(", "));
+        let text = format!("unknown sink {:?}; the sinks are {}", asked.unwrap_or_default(), sinks.join(", "));
         Problem::new(StatusCode::NOT_FOUND, text)
     };
     found.copied().ok_or_else(none)

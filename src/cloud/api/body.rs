@@ -1,4 +1,4 @@
-//! A request's body: of bounded size, read in bounded time, and all of them together in bounded memory.
+//! Reads request bodies, with limits on their size, their read time and their total memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use warp::http::{HeaderMap, StatusCode, header};
 
 use super::answer::Problem;
 
-/// Time for a request's body.
+/// Time limit for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Most bytes of all bodies that are being read or answered: eight of the largest orders. What a body needs in memory may be
-/// twice that while it grows.
+/// Maximum total size of the request bodies in memory, which fits eight of the largest requests. A body can use twice
+/// its size while its buffer grows.
 const ALL_BYTES_MAX: usize = 64 << 20;
 
-/// Room is given in pieces of this size: fewer would need a count of more than 32 bits nowhere, and no body is smaller.
+/// Bytes per semaphore permit. Counting in KiB keeps every permit count within 32 bits.
 const PIECE: usize = 1 << 10;
 
-/// Room for the bodies of all requests. Clones share it.
+/// Memory budget for all request bodies. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct Bodies(Arc<Semaphore>);
 
@@ -30,16 +30,15 @@ impl Default for Bodies {
     }
 }
 
-/// A whole body, and its room until it is dropped.
+/// A complete request body, which holds its memory reservation until it is dropped.
 #[derive(Debug, Default)]
 pub struct Body {
-    /// What it holds.
     pub bytes: Vec<u8>,
     room: Option<OwnedSemaphorePermit>,
 }
 
 impl Body {
-    /// Makes sure of the room for so many bytes in all.
+    /// Grows the reservation to `bytes` in total, or fails with 503.
     fn reserve(&mut self, bytes: usize, bodies: &Bodies) -> Result<(), Problem> {
         let has = self.room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let more = u32::try_from(bytes.div_ceil(PIECE).saturating_sub(has)).unwrap_or(u32::MAX);
@@ -48,7 +47,7 @@ impl Body {
         }
         let full = |_| {
             let text =
-                format!("other requests' bodies fill the {ALL_BYTES_MAX} bytes that there are for all; try again");
+                format!("other requests are using all {ALL_BYTES_MAX} bytes of memory for request bodies; try again");
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, text)
         };
         let room = bodies.0.clone().try_acquire_many_owned(more).map_err(full)?;
@@ -61,14 +60,14 @@ impl Body {
 }
 
 impl Bodies {
-    /// Reads a body of at most `bytes_max`; dropped, it gives its room back.
+    /// Reads a body of at most `bytes_max` bytes into memory, within [`BODY_TIMEOUT`].
     pub async fn gather<B: Buf>(
         &self,
         body: impl Stream<Item = Result<B, warp::Error>>,
         bytes_max: usize,
     ) -> Result<Body, Problem> {
         let slow = || {
-            let text = format!("the body took more than {} s", BODY_TIMEOUT.as_secs());
+            let text = format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs());
             Problem::new(StatusCode::REQUEST_TIMEOUT, text)
         };
         let whole = self.whole(body, bytes_max);
@@ -83,7 +82,7 @@ impl Bodies {
         let (mut body, mut whole) = (std::pin::pin!(body), Body::default());
         while let Some(chunk) = body.next().await {
             let mut chunk =
-                chunk.map_err(|e| Problem::new(StatusCode::BAD_REQUEST, format!("the body broke off: {e}")))?;
+                chunk.map_err(|e| Problem::new(StatusCode::BAD_REQUEST, format!("the request body was interrupted: {e}")))?;
             let bytes = whole.bytes.len() + chunk.remaining();
             if bytes > bytes_max {
                 return Err(too_large(bytes_max));
@@ -100,25 +99,27 @@ impl Bodies {
     }
 }
 
-/// Refuses, before anything of it is read, a body that is no JSON or says itself that it is too large. A page of another site can
-/// make a browser post a form here, from this machine, but not this media type.
+/// Rejects a request whose headers announce a body that is not JSON or is too large.
+///
+/// The media type check also prevents cross-site requests: another site can make a local browser post a form, but not
+/// JSON.
 pub fn expect_json(headers: &HeaderMap, bytes_max: usize) -> Result<(), Problem> {
     let kind = media_type(headers).split(';').next().unwrap_or_default().trim();
     if !kind.eq_ignore_ascii_case("application/json") {
-        let text = "an order is JSON: send content-type: application/json";
+        let text = "the request body must be JSON; send content-type: application/json";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
     let length = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
     if length.is_some_and(|length| length > bytes_max) { Err(too_large(bytes_max)) } else { Ok(()) }
 }
 
-/// The same of a model.
+/// Rejects a model upload whose content type is not `application/octet-stream`.
 pub fn expect_model(headers: &HeaderMap) -> Result<(), Problem> {
     const MEDIA_TYPE: &str = "application/octet-stream";
     if media_type(headers).eq_ignore_ascii_case(MEDIA_TYPE) {
         return Ok(());
     }
-    let text = format!("a model is sent as content-type: {MEDIA_TYPE}");
+    let text = format!("a model upload requires content-type: {MEDIA_TYPE}");
     Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
 }
 
@@ -126,9 +127,8 @@ fn media_type(headers: &HeaderMap) -> &str {
     headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// The refusal of a body that is larger.
 fn too_large(bytes_max: usize) -> Problem {
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body has more than {bytes_max} bytes"))
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body exceeds the limit of {bytes_max} bytes"))
 }
 
 #[cfg(test)]

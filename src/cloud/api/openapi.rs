@@ -1,6 +1,7 @@
-//! Makes `openapi.json`, which the process serves, from the table of routes and what is said here of each:
-//! `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` writes it. That the answers are like this is tested against a running
-//! process (`tests/control/openapi.rs`).
+//! Generates `openapi.json` from the route table and the descriptions below.
+//!
+//! Run `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` to update the file. `tests/control/openapi.rs` checks the
+//! responses of a running process against it.
 
 use std::collections::BTreeSet;
 
@@ -11,36 +12,37 @@ use super::operators::Role;
 use super::routes::{OPERATOR, ROUTES, Route, Takes};
 use tidegate_common::openapi::{self, Schemas, content, reference};
 
-/// What an operation does; the schema of its body; what it answers: a status with a schema or a media type, others with a comma.
-/// What all of its kind answer is added.
+/// For each operation: its route, summary, request body schema and responses. Responses are comma-separated, each a
+/// status with an optional schema or media type. The common error responses are added automatically.
 const OPERATIONS: &[(&str, &str, &str, &str)] = &[
-    ("GET /healthz", "Whether the process answers", "", "200 Health"),
-    ("GET /readyz", "Whether every lane is stored", "", "200 Health, 503"),
-    ("GET /openapi.json", "This document", "", "200 application/json"),
-    ("GET /metrics", "Metrics for Prometheus", "", "200 application/openmetrics-text"),
-    ("GET /v1/status", "How this process is", "", "200 Status"),
+    ("GET /healthz", "Checks that the process is alive", "", "200 Health"),
+    ("GET /readyz", "Checks that every lane is being stored", "", "200 Health, 503"),
+    ("GET /openapi.json", "Returns this OpenAPI document", "", "200 application/json"),
+    ("GET /metrics", "Returns the Prometheus metrics", "", "200 application/openmetrics-text"),
+    ("GET /v1/status", "Returns the status of this process", "", "200 Status"),
     (
         "GET /v1/audit",
-        "What one sink has of each gateway: acknowledged = delivered + reported lost + missing. With a limit those that miss most",
+        "Returns one sink's delivery audit per stream: acknowledged = delivered + reported lost + missing. With a limit, lists the streams with the most missing events",
         "",
         "200 Audit, 404",
     ),
     (
         "GET /v1/stream",
-        "Events as they come, by Server-Sent Events, or WebSocket",
+        "Streams live events over Server-Sent Events or WebSocket",
         "",
         "200 text/event-stream, 101, 404",
     ),
-    ("GET /v1/operator", "Whose token or certificate this request has", "", "200 Operator"),
-    ("GET /v1/orders", "Who gave which order, and what it came to; newest first", "", "200 Orders"),
-    ("GET /v1/history", "What became of roll-outs and assignments; newest first", "", "200 History"),
-    ("POST /v1/log/raise", "Lets the numbers of assignments go on above one", "Raise", "200 Raised"),
-    ("GET /v1/nodes", "The gateways by name", "", "200 Nodes"),
-    ("GET /v1/nodes/{node}", "One gateway", "", "200 Node"),
-    ("DELETE /v1/nodes/{node}", "Takes out a gateway that is gone for good", "", "200 NodeName"),
+    ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
+    ("GET /v1/orders", "Deprecated name of /v1/operator-log", "", "200 Orders"),
+    ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 Orders"),
+    ("GET /v1/history", "Lists the history of rollouts and assignments, newest first", "", "200 History"),
+    ("POST /v1/log/raise", "Raises future assignment numbers above a given value", "Raise", "200 Raised"),
+    ("GET /v1/nodes", "Lists the gateways, ordered by name", "", "200 Nodes"),
+    ("GET /v1/nodes/{node}", "Returns one gateway", "", "200 Node"),
+    ("DELETE /v1/nodes/{node}", "Removes a decommissioned gateway", "", "200 NodeName"),
     (
         "DELETE /v1/nodes/{node}/key",
-        "The next key that speaks for it is its own: its disk was replaced",
+        "Resets a gateway's pinned key, for example after a disk replacement",
         "",
         "200 NodeName",
     ),
@@ -50,46 +52,46 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "CommandOrder",
         "201 CommandSent",
     ),
-    ("GET /v1/documents", "The stored documents; newest first", "", "200 Documents"),
-    ("GET /v1/documents/{sha256}", "One of them, as it was signed", "", "200 Envelope"),
+    ("GET /v1/documents", "Lists the stored documents, newest first", "", "200 Documents"),
+    ("GET /v1/documents/{sha256}", "Returns one signed document", "", "200 Envelope"),
     ("POST /v1/documents", "Stores a signed document", "Envelope", "200 Stored, 201 Stored"),
     ("POST /v1/keyrings", "Stores a signed keyring", "Envelope", "200 Keyring, 201 Keyring"),
-    ("GET /v1/rollouts", "The roll-outs; newest first", "", "200 Rollouts"),
-    ("GET /v1/rollouts/{rollout}", "One roll-out", "", "200 Rollout"),
+    ("GET /v1/rollouts", "Lists the rollouts, newest first", "", "200 Rollouts"),
+    ("GET /v1/rollouts/{rollout}", "Returns one rollout", "", "200 Rollout"),
     (
         "POST /v1/rollouts",
-        "Orders a roll-out of a document; the same again is the same order",
+        "Creates a rollout of a document. Repeating the request has no further effect",
         "RolloutOrder",
         "200 Ordered, 201 Ordered",
     ),
-    ("POST /v1/rollouts/{rollout}/{action}", "Does this with it", "Act", "200 Acted"),
-    ("GET /v1/models", "The newest version of each model", "", "200 Models"),
-    ("GET /v1/models/{model}", "All versions of a model", "", "200 Model"),
+    ("POST /v1/rollouts/{rollout}/{action}", "Applies an action to a rollout", "Act", "200 Acted"),
+    ("GET /v1/models", "Lists the newest version of each model", "", "200 Models"),
+    ("GET /v1/models/{model}", "Lists all versions of a model", "", "200 Model"),
     (
         "POST /v1/models/{model}/versions",
-        "Publishes a version: one line with the signed manifest, then the file",
+        "Publishes a model version. The body is one line with the signed manifest, followed by the file",
         "application/octet-stream",
         "200 ModelVersion, 201 ModelVersion",
     ),
-    ("POST /v1/models/{model}/assign", "Gives a version to gateways at once", "AssignOrder", "200 Assigned"),
+    ("POST /v1/models/{model}/assign", "Assigns a model version to gateways immediately", "AssignOrder", "200 Assigned"),
     (
         "POST /v1/models/{model}/rollouts",
-        "Orders a roll-out of a version",
+        "Creates a rollout of a model version",
         "ModelRolloutOrder",
         "200 Ordered, 201 Ordered",
     ),
-    ("GET /v1/replays", "The replays of this process; newest first", "", "200 Replays"),
-    ("GET /v1/replays/{replay}", "One replay", "", "200 Replay"),
+    ("GET /v1/replays", "Lists the replays of this process, newest first", "", "200 Replays"),
+    ("GET /v1/replays/{replay}", "Returns one replay", "", "200 Replay"),
     (
         "POST /v1/replays",
-        "Reads events once more that Pulsar still holds; with the target \"download\" the answer is the events, one a line",
+        "Replays events that Pulsar still holds. With the target \"download\", the response contains the events, one per line",
         "ReplayOrder",
         "200 application/x-ndjson, 201 Replay",
     ),
-    ("POST /v1/replays/{replay}/{action}", "Does this with it", "", "200 Replay"),
-    ("DELETE /v1/replays/{replay}", "Stops it", "", "200 Replay"),
-    ("GET /trigger/consume", "As /v1/replays", "", "200 Replays"),
-    ("POST /trigger/consume", "Reads a whole topic once more", "", "202 Replay"),
+    ("POST /v1/replays/{replay}/{action}", "Pauses or resumes a replay", "", "200 Replay"),
+    ("DELETE /v1/replays/{replay}", "Stops a replay", "", "200 Replay"),
+    ("GET /trigger/consume", "Lists the replays, like /v1/replays", "", "200 Replays"),
+    ("POST /trigger/consume", "Replays a whole topic", "", "202 Replay"),
     ("DELETE /trigger/consume", "Stops a replay", "", "200 Replay, 404"),
 ];
 
@@ -104,7 +106,8 @@ const SCHEMAS: &Schemas = &[
     ("Trouble", "text: string, since_ms: integer"),
     (
         "ControlStatus",
-        "sends, leads: boolean, lead: string?, epoch, nodes, present, documents, keyring, log: integer, log_id: string?, \
+        "has_controller_key, is_leader, ~sends, ~leads: boolean, leader, ~lead: string?, \
+         epoch, nodes, present, documents, keyring, log: integer, log_id: string?, \
          keyring_epoch: integer, ahead: [Ahead], to_send: integer, problems: [string], reading: boolean",
     ),
     ("Ahead", "how: log|any-log|keyring, nodes: integer, highest: Number, node: string"),
@@ -121,13 +124,13 @@ const SCHEMAS: &Schemas = &[
          missing: integer, missing_ranges: [[integer]], duplicates_removed, order_violations, unchecked: integer, first_at, last_at: time",
     ),
     ("Operator", "name: string, role: viewer|operator|admin"),
-    ("Orders", "items: [OrderLine], cut: boolean"),
+    ("Orders", "items: [OrderLine], truncated, ~cut: boolean"),
     ("OrderLine", "at: time, by, from, order: string, status: integer, what: string"),
-    ("History", "lines: [HistoryLine], cut: boolean, assignments: [Change]"),
+    ("History", "lines: [HistoryLine], truncated, ~cut: boolean, assignments: [Change]"),
     (
         "HistoryLine",
         "number: integer, at: time, by, what: string, rollout: string?, document: Named?, wave: integer?, reason: string, \
-         nodes: integer, void: string?",
+         nodes: integer, rejected, ~void: string?",
     ),
     (
         "Change",
@@ -140,9 +143,10 @@ const SCHEMAS: &Schemas = &[
     ("NodeName", "node: string"),
     (
         "Node",
-        "node: string, present: boolean, heard_at: time?, left, twin: boolean, groups: [string], software, incarnation: string?, \
+        "node: string, present: boolean, last_seen_at, ~heard_at: time?, \
+         stopped, ~left, duplicate_identity, ~twin: boolean, groups: [string], software, incarnation: string?, \
          uptime_s: integer?, lanes: [Backlog], committed, trial: Running?, assignment: Assignment?, rollout: string?, previous: Named?, \
-         decided: Decided?, refused: Refused?, key: string?, stranger: Stranger?, accepted: Number?, ahead: log|any-log|keyring?, \
+         decided: Decided?, refused: Refused?, key: string?, key_conflict, ~stranger: Stranger?, accepted: Number?, ahead: log|any-log|keyring?, \
          models*: NodeModels",
     ),
     ("Backlog", "name: string, events, bytes: integer"),
@@ -154,7 +158,7 @@ const SCHEMAS: &Schemas = &[
     ("Decided", "number: integer, outcome: committed|reverted|refused|superseded|fallback, reason: string, at: time"),
     ("Refused", "reason: string, at: time"),
     ("Stranger", "key: string, reports: integer, at: time"),
-    ("NodeModels", "assigned: [ModelAssigned], present: [ModelPresent], told: [ModelTold]"),
+    ("NodeModels", "assigned: [ModelAssigned], present: [ModelPresent], reported, ~told: [ModelTold]"),
     ("ModelAssigned", "name: string, version: integer, digest: string, mode: active|shadow|off"),
     ("ModelPresent", "name: string, version*, previous*, shadow*: integer, fetching*: Fetching, scores*: Scores"),
     ("Fetching", "version, bytes, of_bytes: integer"),
@@ -239,7 +243,7 @@ const SCHEMAS: &Schemas = &[
     ),
 ];
 
-/// A name that a path can have, to try it with.
+/// Example values for path parameters.
 const EXAMPLES: [(&str, &str); 5] = [
     ("node", "press-7"),
     ("device", "sensor-3"),
@@ -262,7 +266,7 @@ fn parameters(route: &Route) -> Vec<Value> {
     let in_query = route.query.iter().map(|name| match *name {
         PATHS => json!({
             "name": "where", "in": "query", "style": "form", "explode": true,
-            "description": "Values at places of an event's data, such as $.motor.state=on",
+            "description": "Required values at JSON paths in the event data, such as $.motor.state=on",
             "schema": { "type": "object", "propertyNames": { "pattern": "^\\$" }, "additionalProperties": { "type": "string" } },
         }),
         "limit" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 1, "maximum": PAGE_MAX } }),
@@ -272,7 +276,7 @@ fn parameters(route: &Route) -> Vec<Value> {
     in_path.chain(in_query).collect()
 }
 
-/// What all of its kind answer.
+/// Returns the error statuses that every route of this kind can respond with.
 fn usual(route: &Route) -> BTreeSet<&'static str> {
     let mut all = BTreeSet::from(["400"]);
     if route.role != Role::Guest || route.path == OPERATOR {
@@ -309,7 +313,7 @@ fn operation(route: &Route) -> Value {
     }
     let mut operation = json!({ "summary": summary, "parameters": parameters(route), "responses": responses });
     if route.role != Role::Guest {
-        operation["description"] = format!("For the role {}.", route.role.text()).into();
+        operation["description"] = format!("Requires the role {}.", route.role.text()).into();
         operation["security"] = json!([{ "token": [] }, { "certificate": [] }, {}]);
     }
     if !body.is_empty() {
@@ -319,13 +323,13 @@ fn operation(route: &Route) -> Value {
 }
 
 fn document() -> Value {
-    assert_eq!(OPERATIONS.len(), ROUTES.len(), "something is described that there is not");
+    assert_eq!(OPERATIONS.len(), ROUTES.len(), "OPERATIONS and ROUTES must list the same routes");
     let mut paths = json!({});
     for route in ROUTES {
         paths[route.path][route.method.to_lowercase()] = operation(route);
     }
     let security = json!({ "token": { "type": "http", "scheme": "bearer" }, "certificate": { "type": "mutualTLS" } });
-    let (title, refused) = ("Tidegate, the cloud's interface for operators", "Refused, or not yet");
+    let (title, refused) = ("Tidegate cloud API for operators", "The request was rejected or is still pending");
     openapi::document(title, &paths, &openapi::schemas(SCHEMAS), &security, refused)
 }
 

@@ -1,4 +1,5 @@
-//! Who asks: whoever has a token or a certificate that the operators' file names, or, without such a file, the local token.
+//! Authenticates operators by a token or certificate listed in the operators file, or by the local token if there is no
+//! such file.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -12,32 +13,32 @@ use tidegate_common::security::local_token::LocalToken;
 use tidegate_common::sys::hex::parse_hex;
 use tidegate_config::CloudConfig;
 
-/// Largest file of operators: each has a name and a hash.
+/// Maximum size of the operators file, in bytes. An entry is only a name and a hash.
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
-/// Longest name of an operator, in bytes.
+/// Maximum length of an operator's name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 
-/// Longest token that is hashed.
+/// Maximum length of a bearer token, in bytes. Longer tokens are ignored without being hashed.
 const TOKEN_BYTES_MAX: usize = 1024;
 
-/// What somebody may do: also all that the ones before may.
+/// An operator's role. Each role includes the permissions of the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// What everybody may.
+    /// Needs no credentials.
     #[serde(skip_deserializing)]
     Guest,
-    /// Look.
+    /// May read the state of the cloud and the fleet.
     Viewer,
-    /// Give orders.
+    /// May also request changes.
     Operator,
-    /// Decide whom the cloud believes.
+    /// May also change which keys and gateways the cloud trusts.
     Admin,
 }
 
 impl Role {
-    /// As it is written.
+    /// Returns the role's name as written in the operators file.
     pub fn text(self) -> &'static str {
         match self {
             Self::Guest => "guest",
@@ -48,25 +49,24 @@ impl Role {
     }
 }
 
-/// Somebody who is known.
+/// An authenticated operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Operator {
-    /// As whom his orders are written down.
+    /// Name under which the operator's changes appear in the operator log.
     pub name: String,
-    /// What he may do.
     pub role: Role,
 }
 
-/// Whose credentials count.
+/// The source of valid operator credentials.
 pub enum Operators {
-    /// Those of `control.operators_file`.
+    /// The path from `control.operators_file`.
     File(PathBuf),
-    /// Nobody is named: the token that root and the service's user can read.
+    /// Without an operators file: the token that root and the service user can read.
     Local(LocalToken),
 }
 
 impl Operators {
-    /// As `config` says. Blocks on the disk.
+    /// Selects the credential source from `config`. Does blocking file I/O.
     pub fn of(config: &CloudConfig) -> Self {
         match &config.control.operators_file {
             Some(path) => Self::File(path.clone()),
@@ -74,70 +74,68 @@ impl Operators {
         }
     }
 
-    /// The file, if there is one.
     pub fn file(&self) -> Option<&Path> {
         if let Self::File(path) = self { Some(path) } else { None }
     }
 }
 
-/// What he shows.
+/// The credentials that a client sent with a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Shown<'r> {
-    /// Header `authorization`.
+    /// The `Authorization` header.
     pub authorization: Option<&'r str>,
-    /// SHA-256 of the certificate of his connection, which TLS has verified.
+    /// SHA-256 of the client certificate, which the TLS handshake has verified.
     pub certificate: Option<[u8; 32]>,
-    /// Who he says that he is.
+    /// The name that the client claims, unverified.
     pub claimed: Option<&'r str>,
 }
 
-/// Why an order is not taken.
+/// The reason why authentication failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// There is no token.
-    #[error("this needs a token: send authorization: Bearer …, of a name in control.operators_file")]
+    #[error("this request needs a token; send authorization: Bearer … with the token of an operator in \
+         control.operators_file")]
     NoToken,
-    /// Nobody has it.
-    #[error("the token is of nobody in control.operators_file; ask whoever keeps that file")]
+    #[error("the token matches no operator in control.operators_file; ask your administrator for access")]
     Unknown,
-    /// The certificate is nobody's.
-    #[error("the certificate is of nobody in control.operators_file; ask whoever keeps that file")]
+    #[error("the client certificate matches no operator in control.operators_file; ask your administrator for access")]
     Stranger,
-    /// A browser shows its certificate for pages of any site.
+    /// Browsers present their client certificate no matter which site's page makes the request.
     #[error(
-        "a page of another site sent this order, and a certificate gives none for such a page; use the console, or a token"
+        "a client certificate does not authorize a change requested by a page of another site; use the console or a \
+         token"
     )]
     OtherSite,
-    /// There is no file, and the local token was not shown.
-    #[error("control.operators_file is not set, so this takes the local token: {0}")]
+    /// There is no operators file, and the request lacks the local token.
+    #[error("control.operators_file is not set, so this request requires the local token: {0}")]
     NotLocal(String),
-    /// The file cannot be used.
-    #[error("control.operators_file {0}; nobody can give orders until that is mended")]
+    #[error("control.operators_file {0}; no operator can log in until the file is fixed")]
     File(String),
 }
 
-/// The way of an order: a browser and a proxy on this machine speak for others.
+/// Request headers that reveal whether a browser or a local proxy is acting for someone else.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Way<'r> {
-    /// Whether it is an order, and not a look.
+    /// Whether the request changes state.
     pub is_order: bool,
-    /// Header `host`.
+    /// The `Host` header.
     pub host: Option<&'r str>,
-    /// Header `origin`: sent by browsers.
+    /// The `Origin` header, sent by browsers.
     pub origin: Option<&'r str>,
-    /// Header `sec-fetch-site`: sent by browsers.
+    /// The `Sec-Fetch-Site` header, sent by browsers.
     pub fetch_site: Option<&'r str>,
-    /// Whether there is a header that proxies add ([`PROXY_HEADERS`]).
+    /// Whether the request has one of the [`PROXY_HEADERS`].
     pub by_proxy: bool,
 }
 
-/// Headers that proxies add (RFC 7239, RFC 9110 §7.6.3, and what was usual before).
+/// Headers that proxies add (RFC 7239, RFC 9110 §7.6.3, and older conventions).
 pub const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip"];
 
 impl Way<'_> {
-    /// Whether a request from the address `from` comes from this machine, as far as its headers tell. That is no credential:
-    /// a proxy need not add any. A page of any site whose name was made to lead to this machine (DNS rebinding) sends that name
-    /// as `host`; other pages send their `origin`.
+    /// Returns whether a request from address `from` originates on this machine, judging by its headers.
+    ///
+    /// This is not a credential, because a proxy need not add any header. A DNS rebinding attack reveals its name in
+    /// `Host`, and other foreign pages send their `Origin`.
     pub fn is_local(&self, from: IpAddr) -> bool {
         let origin = self.origin.map(|origin| origin.split_once("://").map_or(origin, |(_, host)| host));
         from.to_canonical().is_loopback()
@@ -147,9 +145,10 @@ impl Way<'_> {
             && self.fetch_site.is_none_or(|site| ["same-origin", "none"].contains(&site))
     }
 
-    /// Whether a browser sent it for a page that is not ours.
+    /// Returns whether a browser sent the request for a page of another site.
     fn is_of_other_site(&self) -> bool {
-        // By HTTPS, the only way of a certificate, browsers say it themselves. A proxy may have changed `host`.
+        // Client certificates imply HTTPS, where browsers send `Sec-Fetch-Site`. Prefer it, because a proxy may rewrite
+        // `Host`.
         if let Some(site) = self.fetch_site {
             return !["same-origin", "none"].contains(&site);
         }
@@ -158,13 +157,13 @@ impl Way<'_> {
     }
 }
 
-/// Whether `host`, perhaps with a port, is a name of this machine that no DNS can give away.
+/// Returns whether `host` (with optional port) is `localhost` or a loopback address, which DNS cannot redirect.
 fn is_this_machine(host: &str) -> bool {
     let name = name_of(host);
     name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// `host` without its port.
+/// Strips the port from `host`.
 fn name_of(host: &str) -> &str {
     match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,
@@ -172,9 +171,11 @@ fn name_of(host: &str) -> &str {
     }
 }
 
-/// Whether the page that asks on this machine may be anybody's: its name was made to lead here (DNS rebinding), and the browser lets it
-/// read the answer. Then `host` has that name, and the port that leads here. A proxy on this machine passes on names as well, but
-/// without a port, for it listens on the usual one. No site's name is one without a dot, or ends in `.local` (RFC 6762).
+/// Returns whether a local request with this `Host` header may be a DNS rebinding attack.
+///
+/// In such an attack, a foreign site's name resolves to this machine, and the browser lets its page read the response.
+/// `Host` then has that name and our port. A local proxy also forwards names, but without a port, because it listens on
+/// the default one. Names without a dot or ending in `.local` (RFC 6762) cannot belong to a public site.
 pub fn may_be_rebound(host: &str) -> bool {
     let name = name_of(host);
     let ending = name.rsplit_once('.').map(|(_, ending)| ending);
@@ -183,9 +184,10 @@ pub fn may_be_rebound(host: &str) -> bool {
         && name.parse::<IpAddr>().is_err()
 }
 
-/// Who asks: whose token or certificate is shown; with the local token, whoever he says that he is.
+/// Returns the operator who owns the presented token or certificate. With the local token, the claimed name is used and
+/// marked as unverified.
 pub fn author(operators: &Operators, way: Way<'_>, shown: Shown<'_>) -> Result<Operator, Denied> {
-    // A scheme's letters may be small or capitals (RFC 9110 §11.1).
+    // The scheme is case-insensitive (RFC 9110 §11.1).
     let bearer = shown.authorization.and_then(|text| text.split_once(' '));
     let token = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
     let token = token.filter(|token| !token.is_empty() && token.len() <= TOKEN_BYTES_MAX);
@@ -197,19 +199,19 @@ pub fn author(operators: &Operators, way: Way<'_>, shown: Shown<'_>) -> Result<O
         }
         Operators::Local(local) => return Err(Denied::NotLocal(local.hint())),
     };
-    // What is sent wins over the connection.
+    // A token takes precedence over the connection's certificate.
     let (hash, unknown) = match (token, shown.certificate) {
         (Some(token), _) => {
             let hash = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
             (hash.as_ref().to_vec(), Denied::Unknown)
         }
-        // No other site's page knows a token, but a browser shows its certificate whoever asks for it.
+        // A foreign page cannot know a token, but the browser presents its certificate for any page.
         (None, Some(_)) if way.is_order && way.is_of_other_site() => return Err(Denied::OtherSite),
         (None, Some(certificate)) => (certificate.to_vec(), Denied::Stranger),
         (None, None) => return Err(Denied::NoToken),
     };
     let known = read(path).map_err(|why| Denied::File(format!("{}: {why}", path.display())))?;
-    // All are compared: the time does not tell where the right one stands.
+    // Compare all entries, so that timing does not reveal the position of the match.
     let mut found = None;
     for Known { operator, token: of_token, certificate } in known {
         let of = if token.is_some() { of_token } else { certificate };
@@ -220,13 +222,13 @@ pub fn author(operators: &Operators, way: Way<'_>, shown: Shown<'_>) -> Result<O
     found.ok_or(unknown)
 }
 
-/// Whether an operator can be called so: one word that looks the same in every list.
+/// Returns whether `name` is a valid operator name: one ASCII word that renders the same everywhere.
 pub fn is_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.@+".contains(c);
     !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.chars().all(plain)
 }
 
-/// A line of the file: `anna = "…"`, or `ben = { role = "viewer", token = "…" }`.
+/// An entry of the operators file: `anna = "…"` or `ben = { role = "viewer", token = "…" }`.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Line {
@@ -254,7 +256,7 @@ fn read(path: &Path) -> Result<Vec<Known>, String> {
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text))
         .map_err(|e| format!("cannot be read: {e}"))?;
     if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("has more than {FILE_BYTES_MAX} bytes"));
+        return Err(format!("exceeds the size limit of {FILE_BYTES_MAX} bytes"));
     }
     let lines: BTreeMap<String, Line> = toml::from_str(&text).map_err(|e| {
         format!(
@@ -267,7 +269,7 @@ fn read(path: &Path) -> Result<Vec<Known>, String> {
 
 fn known((name, line): (String, Line)) -> Result<Known, String> {
     if !is_name(&name) {
-        return Err(format!("names {name:?}, which is no name: letters, digits and -_.@+ only"));
+        return Err(format!("contains the invalid operator name {name:?}; use only letters, digits and -_.@+"));
     }
     let Whole { role, token, certificate } = match line {
         Line::Token(token) => Whole { role: Role::Admin, token: Some(token), certificate: None },
@@ -275,18 +277,18 @@ fn known((name, line): (String, Line)) -> Result<Known, String> {
     };
     let hash = |text: Option<String>| match text {
         None => Ok(None),
-        // As openssl prints it.
+        // Also accept the colon-separated format that openssl prints.
         Some(text) => match parse_hex::<32>(&text.trim().replace(':', "").to_ascii_lowercase()) {
             Some(hash) => Ok(Some(hash)),
             None => Err(format!(
-                "has no hash for {name}: write 64 hexadecimal digits, as printf %s TOKEN | sha256sum shows, or \
-                 openssl x509 -in FILE -noout -fingerprint -sha256"
+                "has an invalid hash for operator {name}: write the 64 hexadecimal digits from printf %s TOKEN | \
+                 sha256sum, or from openssl x509 -in FILE -noout -fingerprint -sha256"
             )),
         },
     };
     let (token, certificate) = (hash(token)?, hash(certificate)?);
     if token.is_none() && certificate.is_none() {
-        return Err(format!("gives {name} neither a token nor a certificate: nobody could be {name}"));
+        return Err(format!("has neither a token nor a certificate for operator {name}, so {name} cannot log in"));
     }
     Ok(Known { operator: Operator { name, role }, token, certificate })
 }
@@ -381,7 +383,7 @@ mod tests {
         for (text, words) in [
             ("anna = \"x\"", "64 hexadecimal"),
             ("anna = 1", "cannot be read"),
-            ("\"a b\" = \"\"", "no name"),
+            ("\"a b\" = \"\"", "invalid operator name"),
             ("anna = { role = \"guest\" }", "cannot be read"),
             ("anna = { role = \"admin\" }", "neither"),
         ] {

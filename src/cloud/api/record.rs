@@ -1,5 +1,7 @@
-//! The record of orders: who asked for what, when, and what it came to. It is a topic of its own, which every process reads; an order
-//! is answered once it is written down.
+//! Records who requested which change, when, and with what result.
+//!
+//! The operator log is a Pulsar topic that every cloud process reads. The API responds to a change only after writing
+//! its entry.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -19,16 +21,16 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 
-/// Lines that are remembered; the topic itself has all of them.
+/// Maximum number of operator log entries kept in memory. The topic has all of them.
 const LINES_MAX: usize = 10_000;
 
-/// Longest text of a line, in characters.
+/// Maximum length of a text field in an entry, in characters.
 const TEXT_MAX: usize = 300;
 
-/// An order is answered after this time, written down or not: then the log alone has it.
+/// Time limit for writing an entry to Pulsar. After it the API responds anyway, and the change may appear only in the
+/// process log.
 const WRITE_MAX: Duration = Duration::from_secs(5);
 
-/// One order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Line {
     at: String,
@@ -36,19 +38,21 @@ struct Line {
     from: IpAddr,
     order: String,
     status: u16,
-    /// What it was about where its path does not say so, or why it was refused.
+    /// A summary of the change if the path is not enough, or the reason for its rejection.
     what: String,
 }
 
-/// `/v1/orders`.
+/// Response body of `/v1/operator-log`.
 #[derive(Debug, Serialize)]
 pub struct View {
     items: Vec<Line>,
-    /// Older ones are in the topic alone.
+    /// Whether older entries exist only in the topic.
+    truncated: bool,
+    /// Deprecated name of `truncated`, until version 0.3.
     cut: bool,
 }
 
-/// See the module. Cheap to clone.
+/// Writes the operator log and caches its newest entries. Cheap to clone.
 #[derive(Clone)]
 pub struct Record(Arc<Inner>);
 
@@ -66,16 +70,16 @@ struct Known {
 }
 
 impl Record {
-    /// Begins to read what is there, until `tasks` stops.
+    /// Starts the tasks that write and read the topic. They run until `tasks` stops.
     pub fn start(tasks: &Tasks, config: &CloudConfig, clock: &Clock) -> Result<Self, TopicError> {
         let (cluster, topic) = (Cluster::of(&config.pulsar)?, names::orders_topic(&config.pulsar.tenant));
         let stop = tasks.stopping();
         let (writer, work) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), stop.clone());
         let this = Self(Arc::new(Inner { writer, clock: clock.clone(), known: Mutex::default() }));
         let reader = this.clone();
-        tasks.spawn_contained("record of orders", work);
+        tasks.spawn_contained("operator log writer", work);
         let reads = follow(cluster, topic, stop.clone(), move |heard| reader.take(heard));
-        tasks.spawn_contained("reader of orders", reads);
+        tasks.spawn_contained("operator log reader", reads);
         Ok(this)
     }
 
@@ -87,7 +91,7 @@ impl Record {
         let mut known = self.known();
         match heard {
             Heard::Message(entry) => {
-                // A line of a later version that cannot be read is passed over: nothing is decided by it.
+                // Skip unreadable entries, such as those of a newer version. No decision depends on them.
                 let line = entry.payload.and_then(|payload| serde_json::from_slice(&payload).ok());
                 known.lines.extend::<Option<Line>>(line);
                 if known.lines.len() > LINES_MAX {
@@ -99,7 +103,7 @@ impl Record {
         }
     }
 
-    /// Writes down what `request` came to.
+    /// Appends `request` and its result to the operator log.
     pub(super) async fn write(&self, request: &Request, by: &str, answer: &Result<Response, Problem>) {
         let (status, what) = match answer {
             Ok(response) => (response.status(), response.extensions().get::<About>().map_or("", |about| &about.0)),
@@ -114,25 +118,28 @@ impl Record {
             status: status.as_u16(),
             what: cut(what),
         };
-        tracing::info!(by, from = %line.from, order = line.order, status = line.status, what = line.what, "an order");
-        // Strings and numbers: cannot fail.
+        tracing::info!(by, from = %line.from, order = line.order, status = line.status, what = line.what, "an operator requested a change");
+        // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(&line).unwrap_or_default().into();
         let message = Outgoing { key: "order".to_owned(), properties: Vec::new(), payload };
         match tokio::time::timeout(WRITE_MAX, self.0.writer.write(message)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(%error, "this log alone has the order above"),
-            Err(_) => tracing::error!("Pulsar has not taken the order above in time: perhaps this log alone has it"),
+            Ok(Err(error)) => tracing::error!(%error, "cannot write to the operator log in Pulsar; the preceding change is recorded only in this process \
+                 log"),
+            Err(_) => tracing::error!("timed out writing to the operator log in Pulsar; the preceding change may be recorded only in this \
+                 process log"),
         }
     }
 
-    /// The newest lines, newest first.
+    /// Returns up to `limit` entries, newest first.
     pub(super) fn newest(&self, limit: usize) -> Result<View, Problem> {
         let known = self.known();
         if !known.is_read {
-            let why = known.problem.as_deref().unwrap_or("it is still being read; try again in a moment");
-            return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, format!("the record of orders: {why}")));
+            let why = known.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
+            return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, format!("the operator log is not available: {why}")));
         }
         let items = known.lines.iter().rev().take(limit).cloned().collect();
-        Ok(View { items, cut: known.lines.len() >= LINES_MAX })
+        let truncated = known.lines.len() >= LINES_MAX;
+        Ok(View { items, truncated, cut: truncated })
     }
 }

@@ -1,5 +1,5 @@
-//! Every operation of the interface. What comes in is found here or refused, and judged by what is said here; `openapi.json`, which
-//! the process serves, is made of the same table. [pure]
+//! Lists every API route with its required role, body and parameters. Both request routing and `openapi.json` are
+//! derived from this table. [pure]
 
 use percent_encoding::percent_decode_str;
 use warp::http::{Method, StatusCode};
@@ -9,46 +9,42 @@ use super::operators::Role::{self, Admin, Guest, Operator, Viewer};
 use crate::control::orders::ACTIONS;
 use tidegate_fleet::artefact::envelope::ENVELOPE_BYTES_MAX;
 
-/// Largest order: 100,000 names of 64 characters, with room.
+/// Maximum body size of a request that lists nodes, in bytes. It fits 100,000 names of 64 characters, with a margin.
 const ORDER_BYTES_MAX: usize = 8 << 20;
 
-/// Largest body of what is done with something: a reason and some groups.
+/// Maximum body size of an action request, in bytes. Such a body holds only a reason and a few groups.
 const ACT_BYTES_MAX: usize = 64 << 10;
 
-/// Whose token or certificate it is.
+/// Route that returns the operator who owns the presented credentials.
 pub const OPERATOR: &str = "/v1/operator";
 
-/// Events as they come.
 pub const STREAM: &str = "/v1/stream";
 
-/// Numbers alone. Prometheus asks for them by whatever name the machine has.
+/// The metrics route. It is exempt from the DNS rebinding check, because Prometheus may scrape it under any host name.
 pub const METRICS: &str = "/metrics";
 
-/// The body of a request.
+/// The kind of request body that a route expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Takes {
-    /// None is read.
+    /// The body is not read.
     Nothing,
-    /// JSON of at most so many bytes.
+    /// JSON, with its size limit in bytes.
     Json(usize),
-    /// A signed manifest and a file, which are not gathered in memory.
+    /// A signed manifest and a model file, which are streamed instead of buffered.
     Model,
 }
 
-/// One operation.
 #[derive(Debug)]
 pub struct Route {
-    /// Its method.
     pub method: &'static str,
-    /// Its path, with names in braces for what differs.
+    /// Path template, with placeholders in braces.
     pub path: &'static str,
-    /// What `{action}` can be.
+    /// Allowed values of `{action}`.
     pub actions: &'static [&'static str],
-    /// Who may.
+    /// Minimum role required.
     pub role: Role,
-    /// What it brings.
     pub takes: Takes,
-    /// Its parameters.
+    /// Names of the allowed query parameters.
     pub query: &'static [&'static str],
 }
 
@@ -68,7 +64,7 @@ const fn post(path: &'static str, bytes_max: usize) -> Route {
     order(Operator, "POST", path, Takes::Json(bytes_max))
 }
 
-/// All of them, but for the pages for people (`tidegate_common::console`).
+/// All routes except the pages of the web console (`tidegate_common::console`).
 pub static ROUTES: &[Route] = &[
     open("/healthz"),
     open("/readyz"),
@@ -78,7 +74,8 @@ pub static ROUTES: &[Route] = &[
     view("/v1/audit", &["node", "lane", "sink", "limit"]),
     view(STREAM, &["node", "device", "type", "lane", "after", PATHS]),
     open(OPERATOR),
-    view("/v1/orders", &["limit"]),
+    view("/v1/operator-log", &["limit"]),
+    view("/v1/orders", &["limit"]), // deprecated name of the route above, until version 0.3
     view("/v1/history", &["node", "limit"]),
     order(Admin, "POST", "/v1/log/raise", Takes::Json(ACT_BYTES_MAX)),
     view("/v1/nodes", &["group", "name", "state", "after", "limit"]),
@@ -87,7 +84,7 @@ pub static ROUTES: &[Route] = &[
     order(Admin, "DELETE", "/v1/nodes/{node}/key", Takes::Nothing),
     post("/v1/nodes/{node}/devices/{device}/commands", ENVELOPE_BYTES_MAX),
     view("/v1/documents", &["after", "limit"]),
-    // It may hold credentials.
+    // A document may contain credentials.
     Route { role: Operator, ..view("/v1/documents/{sha256}", &[]) },
     post("/v1/documents", ENVELOPE_BYTES_MAX),
     order(Admin, "POST", "/v1/keyrings", Takes::Json(ENVELOPE_BYTES_MAX)),
@@ -122,7 +119,7 @@ impl Route {
     }
 }
 
-/// The operation that is asked for, and the segments of its path without the version.
+/// Returns the matching route and the decoded path segments without the version prefix.
 pub fn find(method: &Method, path: &str) -> Result<(&'static Route, Vec<String>), Problem> {
     let mut parts = path.split('/').skip(1).map(decoded).collect::<Result<Vec<_>, _>>()?;
     let here: Vec<&Route> = ROUTES.iter().filter(|route| route.fits(&parts)).collect();
@@ -136,20 +133,20 @@ pub fn find(method: &Method, path: &str) -> Result<(&'static Route, Vec<String>)
 
 fn decoded(part: &str) -> Result<String, Problem> {
     let decoded = percent_decode_str(part).decode_utf8().map(|text| text.into_owned());
-    decoded.map_err(|_| Problem::new(StatusCode::BAD_REQUEST, "the path is not UTF-8"))
+    decoded.map_err(|_| Problem::new(StatusCode::BAD_REQUEST, "the request path is not valid UTF-8"))
 }
 
-/// The answer when there is no such path, or when it has other methods.
+/// Returns 404 if no route has this path, or 405 if only the method is wrong.
 fn refused(path: &str, here: &[&Route]) -> Problem {
     if here.is_empty() {
         let mut whole: Vec<&str> = ROUTES.iter().map(|route| route.path).filter(|path| !path.contains('{')).collect();
         whole.dedup();
-        let text = format!("there is no {path}; there are {}: /openapi.json describes them", whole.join(", "));
+        let text = format!("unknown path {path}; see /openapi.json for the available paths: {}", whole.join(", "));
         return Problem::new(StatusCode::NOT_FOUND, text);
     }
     let with_head = |route: &&Route| if route.method == "GET" { "GET, HEAD" } else { route.method };
     let methods = here.iter().map(with_head).collect::<Vec<_>>().join(", ");
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path} answers {methods}")).allowing(methods)
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path} supports only {methods}")).allowing(methods)
 }
 
 #[cfg(test)]

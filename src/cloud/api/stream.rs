@@ -1,6 +1,6 @@
-//! `/v1/stream`: events as they come, by Server-Sent Events, or by WebSocket when the request asks for that.
+//! Serves `/v1/stream`: live events over Server-Sent Events, or over WebSocket if the request asks for an upgrade.
 //!
-//! `after=` or the header `last-event-id` takes up where a listener was. What the answers look like: docs/stream.md.
+//! A subscriber resumes with `after=` or the `Last-Event-ID` header. docs/stream.md describes the format.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -18,8 +18,8 @@ use crate::stream::{Feed, Filter, Full, Place, Wire, encrypted, socket};
 use tidegate_common::security::places;
 use tidegate_common::sys::tasks::Tasks;
 
-/// What a connection has beside its requests. A listener gives the place among the requests back, and may take the whole
-/// connection. Clones share it.
+/// Per-connection state, shared by clones. A stream subscriber releases the connection permit, and a WebSocket
+/// subscriber takes over the connection.
 #[derive(Clone)]
 pub struct Held(Arc<Mutex<Inside>>);
 
@@ -29,7 +29,6 @@ struct Inside {
 }
 
 impl Held {
-    /// A connection that has a place among those with requests.
     pub fn new(place: places::Place) -> Self {
         Self(Arc::new(Mutex::new(Inside { place: Some(place), taken: None })))
     }
@@ -38,8 +37,8 @@ impl Held {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// After the last request: gives the connection to the listener that has taken it, in a task of its own, for that of HTTP is
-    /// many times as large.
+    /// Hands an upgraded connection to its WebSocket subscriber after the last HTTP request. Spawns a new task, because
+    /// the HTTP task uses many times more memory.
     pub async fn hand_over(self, tasks: &Tasks) {
         let taken = self.lock().taken.take();
         let Some((upgrade, feed)) = taken else { return };
@@ -50,17 +49,18 @@ impl Held {
                 let listener = socket::serve(parts.io.into_inner(), early, feed);
                 tasks.spawn_contained("listener", until_the_end(stopping, listener));
             }
-            // Encrypted.
+            // The downcast fails for TLS connections.
             Ok(Err(upgraded)) => {
                 let listener = encrypted::serve(TokioIo::new(upgraded), feed);
                 tasks.spawn_contained("listener", until_the_end(stopping, listener));
             }
-            Err(error) => tracing::debug!(%error, "a listener left before it was on"),
+            Err(error) => tracing::debug!(%error, "a subscriber disconnected before the WebSocket upgrade completed"),
         }
     }
 }
 
-/// A process that ends does not wait for a listener that takes nothing any more, nor for an order that nobody answers.
+/// Runs `work`, but cancels it [`SHUTDOWN_GRACE`] after shutdown starts. A stalled subscriber or request must not delay
+/// the exit.
 pub async fn until_the_end(stopping: CancellationToken, work: impl Future<Output = ()>) {
     let end = async {
         stopping.cancelled().await;
@@ -72,7 +72,7 @@ pub async fn until_the_end(stopping: CancellationToken, work: impl Future<Output
     }
 }
 
-/// Begins to listen.
+/// Subscribes to the live stream, and returns the SSE response or the WebSocket handshake.
 pub fn answer(shared: &Shared, request: &Request, asked: &Asked<'_>) -> Result<Response, Problem> {
     let query = asked.query;
     lane_exists(shared, query.get("lane"))?;
@@ -91,7 +91,7 @@ pub fn answer(shared: &Shared, request: &Request, asked: &Asked<'_>) -> Result<R
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        // Or nginx keeps events back until it has some kilobytes of them.
+        // Without this header, nginx buffers events until it has several kilobytes.
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
         return Ok(response);
     }
@@ -100,7 +100,7 @@ pub fn answer(shared: &Shared, request: &Request, asked: &Asked<'_>) -> Result<R
     let mut upgrading = HttpRequest::new(());
     *upgrading.headers_mut() = request.headers.clone();
     let response =
-        create_response(&upgrading).map_err(|e| refuse(format!("this is no request for a WebSocket: {e}")))?;
+        create_response(&upgrading).map_err(|e| refuse(format!("invalid WebSocket handshake: {e}")))?;
     let upgrade = request.upgrade.clone().ok_or_else(|| refuse("a WebSocket needs HTTP/1.1".to_owned()))?;
     request.held.lock().taken = Some((upgrade, join(Wire::Messages)?));
     Ok(response.map(|()| bytes::Bytes::new().into()))
@@ -116,11 +116,12 @@ fn filter(query: &Query) -> Result<Filter, Problem> {
     Ok(filter)
 }
 
-/// Where the listener was. A browser that connects again says it in the header, and repeats the old query.
+/// Returns the position to resume from. The header wins, because a reconnecting browser sets it but repeats the
+/// original query.
 fn after(query: &Query, headers: &HeaderMap) -> Result<Option<Place>, Problem> {
     let header = headers.get("last-event-id").and_then(|id| id.to_str().ok());
     let Some(id) = header.or(query.get("after")).filter(|id| !id.is_empty()) else { return Ok(None) };
-    let wrong = |e| Problem::new(StatusCode::BAD_REQUEST, format!("after {id:?}: {e}; leave it out to begin now"));
+    let wrong = |e| Problem::new(StatusCode::BAD_REQUEST, format!("invalid resume position {id:?}: {e}; omit it to start with the next event"));
     id.parse().map(Some).map_err(wrong)
 }
 
@@ -128,7 +129,8 @@ fn full(full: Full) -> Problem {
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, full.to_string())
 }
 
-/// Browsers keep an answer from pages of other sites, but let every page open a WebSocket and read from it.
+/// Rejects cross-origin WebSocket requests. Browsers hide HTTP responses from other sites, but let any page read from a
+/// WebSocket.
 fn is_own_page(headers: &HeaderMap) -> Result<(), Problem> {
     let Some(origin) = headers.get(header::ORIGIN) else { return Ok(()) };
     let from = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, from)| from);
@@ -136,7 +138,8 @@ fn is_own_page(headers: &HeaderMap) -> Result<(), Problem> {
     if from.is_some() && from.map(str::to_ascii_lowercase) == host.map(str::to_ascii_lowercase) {
         return Ok(());
     }
-    let text = "a page of another site may not listen: let the server of that page do it, or a proxy that serves both";
+    let text = "a page of another site may not subscribe to the stream; subscribe from that site's server, or serve both \
+         through one proxy";
     Err(Problem::new(StatusCode::FORBIDDEN, text))
 }
 

@@ -1,5 +1,5 @@
-//! Commands for devices behind a gateway: signed, and put into the gateway's topic. What a device answers comes upstream as
-//! an event (`tidegate.command.result`); nothing of a command is kept here.
+//! Signs device commands and publishes them to the gateway's command topic. The cloud keeps no state about a command:
+//! the device's result arrives as a `tidegate.command.result` event.
 
 use std::time::Duration;
 
@@ -18,37 +18,36 @@ use tidegate_config::units::parse_duration;
 use tidegate_fleet::artefact::{Command, Kind, Trust};
 use tidegate_pulsar::names;
 
-/// How long a command waits when nothing is said: as on a gateway.
+/// Default lifetime of a command, the same as on a gateway.
 const EXPIRES_IN: Duration = Duration::from_secs(24 * 3600);
 
-/// Longest that one can wait.
+/// Maximum lifetime of a command.
 const EXPIRES_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// `POST /v1/nodes/{node}/devices/{device}/commands`: as a gateway's own interface takes it.
+/// Request body of `POST /v1/nodes/{node}/devices/{device}/commands`, in the same format as on a gateway.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CommandOrder {
-    /// What to do.
     pub name: String,
-    /// Unique for the device; the same again is the same command.
+    /// Idempotency key, unique per device. Defaults to a random UUID.
     #[serde(default)]
     id: Option<String>,
-    /// When it is given up, from now.
+    /// Time from now until the command expires, as a duration string.
     #[serde(default)]
     expires_in: Option<String>,
-    /// Parameters, as JSON.
+    /// The command's parameters as JSON.
     #[serde(default)]
     data: Option<Box<RawValue>>,
-    /// Parameters of any kind.
+    /// The command's parameters as Base64-encoded bytes.
     #[serde(default)]
     data_base64: Option<String>,
-    /// Their media type.
+    /// Media type of the parameters.
     #[serde(default)]
     datacontenttype: Option<String>,
 }
 
 impl Control {
-    /// Signs a command and puts it into the gateway's topic; gives its id and when it is given up.
+    /// Signs a command and publishes it to the gateway's command topic. Returns its ID and expiry time.
     pub async fn command(
         &self,
         (node, device): (&str, &str),
@@ -57,26 +56,27 @@ impl Control {
     ) -> Result<(String, Timestamp), OrderError> {
         let refused = |text: String| Err(OrderError::Refused(text));
         let Some(key) = &self.0.key else {
-            let text = "control.controller_key is not set in this process: it cannot sign commands; ask another one";
+            let text = "this process cannot sign commands because control.controller_key is not set; send the request to a \
+                 process that has the key";
             return Err(OrderError::Unavailable(text.to_owned()));
         };
         if !is_node(node) {
-            return refused(format!("{node:?} is no name of a gateway: 1 to 64 letters, digits, - and _"));
+            return refused(format!("invalid gateway name {node:?}; use 1 to 64 letters, digits, - and _"));
         }
         let expires_in = match order.expires_in.as_deref().map(parse_duration) {
             None => EXPIRES_IN,
             Some(Ok(time)) if !time.is_zero() && time <= EXPIRES_IN_MAX => time,
-            Some(Ok(_)) => return refused("expires_in: write more than nothing and at most 365d".to_owned()),
-            Some(Err(e)) => return refused(format!("expires_in: {e}")),
+            Some(Ok(_)) => return refused("expires_in must be greater than zero and at most 365d".to_owned()),
+            Some(Err(e)) => return refused(format!("invalid expires_in: {e}")),
         };
         let (payload, content_type) = match (order.data, order.data_base64) {
-            (Some(_), Some(_)) => return refused("data and data_base64 are both there; send one of them".to_owned()),
+            (Some(_), Some(_)) => return refused("the command has both data and data_base64; send only one of them".to_owned()),
             (Some(json), None) => {
                 (json.get().as_bytes().to_vec(), order.datacontenttype.or_else(|| Some("application/json".to_owned())))
             }
             (None, Some(text)) => match STANDARD.decode(text) {
                 Ok(bytes) => (bytes, order.datacontenttype),
-                Err(_) => return refused("data_base64 is no base64".to_owned()),
+                Err(_) => return refused("data_base64 is not valid Base64".to_owned()),
             },
             (None, None) => (Vec::new(), None),
         };
@@ -94,7 +94,7 @@ impl Control {
             by: by.to_owned(),
         };
         let envelope = command.to_envelope().signed_by(key);
-        // By the rules of a gateway that trusts this key.
+        // Validate the command as a gateway that trusts this key would.
         let verified = Trust::of_controller(key.public()).verify(envelope.clone(), Kind::Command);
         if let Err(refusal) = verified.and_then(|verified| Command::of(&verified)) {
             return refused(refusal.to_string());

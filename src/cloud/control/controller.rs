@@ -1,4 +1,4 @@
-//! The one process that decides: it claims the lead in the log, turns what nodes say into events, and appends what is due.
+//! Runs the rollout controller in the leader, which turns gateway reports into log events and appends its decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,57 +18,57 @@ use crate::rollout::{
 use tidegate_fleet::number::Number;
 use tidegate_fleet::report::MODELS_NOT_STORED;
 
-/// How often it looks. A wave of nodes answers within this time, so that many reports are one event.
+/// Interval between controller passes. A wave of nodes responds within this time, so many reports become one event.
 const TICK: Duration = Duration::from_millis(250);
 
-/// How often it looks for nodes that are absent, and for those whose numbers are ahead of the log.
+/// Interval between scans for absent nodes and for assignment numbers that are ahead of the log.
 const ABSENT_TICK: Duration = Duration::from_secs(5);
 
-/// The wait after something failed.
+/// Delay before the controller starts a new term after the previous one ended.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// A node that speaks, and has still not got its assignment, gets it again after this time.
+/// Delay before an assignment is resent to a node that is online but has not received it.
 const SEND_AGAIN: Duration = Duration::from_secs(60);
 
-/// The same of one that had said what became of it, and runs something older all the same: its disk and its inbox are lost. The
-/// wait doubles: it may be one that refuses it for ever.
+/// Initial resend delay for a node that reported a result but now runs something older, because it lost its disk and
+/// inbox. The delay doubles each time, because the node may keep rejecting the assignment.
 const LOST_AGAIN: Duration = Duration::from_secs(120);
 
-/// The longest of these waits.
 const LOST_AGAIN_MAX: Duration = Duration::from_secs(3600);
 
-/// A node that refuses its assignment for so long has failed; or for as long as one that is away is waited for, if that is
-/// shorter. A gateway tells of a message that it refuses once, not whenever it reads it.
+/// Time after which a node that rejected its assignment counts as failed, or `control.absent_after` if that is shorter.
+/// A timeout is needed because a gateway reports each rejected message only once.
 const REFUSES_MAX: Duration = Duration::from_secs(300);
 
-/// A refusal that comes again after this time is about the message that was sent again: the node has failed.
+/// Minimum delay after which a second rejection must concern the resent message, which means that the node has failed.
 const REFUSED_AGAIN: Duration = Duration::from_secs(30);
 
-/// After a gap in the reports nobody is absent before this: what came in it has its senders' times, and whoever is there speaks again.
+/// Grace period after a gap in the reports, before any node is marked absent. Reports from the gap carry their senders'
+/// timestamps, and every online node reports again within this time.
 const SPEAKS_WITHIN: Duration = Duration::from_secs(2 * NEXT_S_MAX);
 
-/// Why this process stopped deciding.
+/// An error that ends this process's term as leader.
 #[derive(Debug, thiserror::Error)]
 enum Over {
     #[error(transparent)]
     Append(#[from] AppendError),
     #[error("{0}")]
     Fenced(Void),
-    #[error("event {0} of the log is of a later version")]
+    #[error("event {0} of the rollout log was written by a newer version of Tidegate")]
     Blind(u64),
 }
 
-/// Decides whenever this process has the lead, until `stop`.
+/// Runs the controller whenever this process is the leader, until `stop` is canceled.
 pub async fn run(control: Control, mut holds: watch::Receiver<Option<Held>>, stop: CancellationToken) {
     loop {
         let held = holds.borrow_and_update().clone();
         if let Some(held) = held.filter(|held| !held.over().is_cancelled()) {
-            // Dropped in the middle at once when the lead is lost: what was appended is in the log, nothing else matters.
+            // Losing leadership cancels the term at any point, which is safe because all state is in the log.
             let over = held.over().run_until_cancelled(reign(&control, &held)).await;
             control.lock().resign();
             match over {
-                Some(Ok(())) | None => tracing::info!("the lead is lost"),
-                Some(Err(e)) => tracing::warn!(reason = %e, "stopped deciding; trying again"),
+                Some(Ok(())) | None => tracing::info!("this process is no longer the rollout leader"),
+                Some(Err(e)) => tracing::warn!(reason = %e, "the rollout controller stopped; retrying"),
             }
             held.over().run_until_cancelled(tokio::time::sleep(PAUSE)).await;
             continue;
@@ -87,7 +87,7 @@ impl Shared {
     }
 }
 
-/// One lead, from its claim to its end.
+/// Claims leadership in the log, then makes rollout decisions until an error ends the term.
 async fn reign(control: &Control, held: &Held) -> Result<(), Over> {
     while !control.lock().topics[LOG].is_read {
         tokio::time::sleep(TICK).await;
@@ -106,15 +106,15 @@ async fn reign(control: &Control, held: &Held) -> Result<(), Over> {
         state.to_send = state.rollouts.outstanding().cloned().collect();
         state.fleet.all_fresh();
     }
-    tracing::info!(epoch = me.epoch, "this process has the lead: it carries out roll-outs");
+    tracing::info!(epoch = me.epoch, "this process is now the rollout leader");
     let mut watch = Watch::default();
     loop {
         for what in control.due(&mut watch, me.now_ms()) {
             match control.append_at(me.now_ms(), me.author(), what).await {
                 Ok(applied) => match applied.result {
                     Err(e @ Void::Fenced { .. }) => return Err(Over::Fenced(e)),
-                    // Somebody's order came between: the next look decides anew.
-                    Err(e) => tracing::debug!(reason = %e, "a decision did not count"),
+                    // An operator's change came first. The next pass decides again.
+                    Err(e) => tracing::debug!(reason = %e, "the rollout log rejected a controller decision"),
                     Ok(()) => {}
                 },
                 Err(e) => return Err(e.into()),
@@ -135,7 +135,7 @@ struct Me {
 }
 
 impl Me {
-    /// The lead's clock, which measures soaks: it begins as this machine's, and is not set while the lead lasts.
+    /// Returns the leader's time for soaks: the wall clock at the start of the term, plus the monotonic time since.
     fn now_ms(&self) -> UnixMs {
         self.began_ms.saturating_add(u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
@@ -145,32 +145,27 @@ impl Me {
     }
 }
 
-/// What is remembered between two looks.
+/// State that the controller keeps between passes.
 #[derive(Default)]
 struct Watch {
-    /// Since when reports are heard as they come.
+    /// Time since which the reports topic has been read without lag.
     reports_since: Option<Instant>,
     absent_looked: Option<Instant>,
     ahead_looked: Option<Instant>,
-    /// Nodes that were sent their assignment again.
     again: BTreeMap<NodeId, Again>,
-    /// How gateways were ahead when that was said last.
     ahead: Vec<Ahead>,
-    /// Nodes that are there and refuse.
     refusing: BTreeMap<NodeId, Refusing>,
-    /// Nodes whose measurements count.
     gated: Gated,
-    /// Enrolments that were tried, each with the time when that gateway was heard first.
+    /// Enrollments already attempted, each with the time at which the gateway was first seen.
     tried: BTreeSet<(NodeId, RolloutId, u64)>,
 }
 
-/// A node that has refused something since it has its assignment.
+/// Tracks a node's rejections of inbox messages since its current assignment.
 struct Refusing {
-    /// The assignment's.
     number: u64,
-    /// When that of before was heard, if there was one.
+    /// Time of a rejection that predates the assignment, if there was one.
     old_ms: Option<u64>,
-    /// When the last one was heard, and how long the first is ago.
+    /// Report time of the first rejection since the assignment, and when the controller noticed it.
     last: Option<(u64, Instant)>,
 }
 
@@ -180,7 +175,7 @@ impl Refusing {
         Self { number: assignment.number, old_ms, last: None }
     }
 
-    /// The last refusal was heard at `heard_ms`: whether that is enough.
+    /// Returns whether the node counts as failed, given its latest rejection at `heard_ms`.
     fn is_final(&mut self, heard_ms: u64, patience: Duration) -> bool {
         if self.old_ms == Some(heard_ms) {
             return false;
@@ -191,16 +186,15 @@ impl Refusing {
     }
 }
 
-/// When a node was sent its assignment last, as far as this look goes.
 struct Again {
     number: u64,
     at: Instant,
-    /// The next wait, if it is lost.
+    /// The next delay if the node has lost its assignment.
     lost: Duration,
 }
 
 impl Watch {
-    /// A node that speaks and has not got its assignment; `is_due`: it has never said what became of it.
+    /// Returns whether to resend an assignment that an online node lacks. `is_due`: it has reported no result yet.
     fn is_to_be_sent_again(&mut self, node: &NodeId, number: u64, is_due: bool) -> bool {
         let new = || Again { number, at: Instant::now(), lost: LOST_AGAIN };
         let again = self.again.entry(node.clone()).or_insert_with(new);
@@ -217,7 +211,7 @@ impl Watch {
         is_time
     }
 
-    /// A node that speaks and has not taken its assignment: whether it has refused it, and so failed.
+    /// Returns a failure verdict if an online node has definitively rejected its assignment.
     fn refused(
         &mut self,
         node: &NodeId,
@@ -244,7 +238,7 @@ impl Watch {
 }
 
 impl Control {
-    /// What is to be appended now; `lead_ms` is the time on the lead's clock.
+    /// Returns the events to append to the log now. `lead_ms` is the leader's time.
     fn due(&self, watch: &mut Watch, lead_ms: UnixMs) -> Vec<What> {
         let now_ms = self.now_ms();
         let mut shared = self.lock();
@@ -254,7 +248,7 @@ impl Control {
         due.extend(state.decide(lead_ms, is_heard));
         if is_heard {
             let heard_since = *watch.reports_since.get_or_insert_with(Instant::now);
-            // Nobody is absent before its absence could have been seen.
+            // Mark nodes absent only after watching the reports long enough to notice an absence.
             let since = topics[REPORTS].since.unwrap_or(heard_since);
             let patience = self.0.config.absent_after;
             let is_seen = since.elapsed() >= patience && heard_since.elapsed() >= patience.min(SPEAKS_WITHIN);
@@ -278,10 +272,10 @@ impl Control {
     }
 }
 
-/// What nodes lack: who joins which roll-out, and who is given which document again.
+/// Nodes that need to join a rollout, or need a lost document assigned again.
 #[derive(Default)]
 struct Lacking {
-    /// Somebody may join something.
+    /// Whether any rollout accepts late joiners.
     has_audience: bool,
     joins: BTreeMap<RolloutId, Vec<NodeId>>,
     lost: BTreeMap<Digest, Vec<NodeId>>,
@@ -297,7 +291,7 @@ impl Lacking {
         } else if watch.reports_since.is_some()
             && let Some(document) = lost(state, node, seen)
         {
-            // All reports are read: what it says is no old news.
+            // All reports have been read, so the node's reported state is current.
             self.lost.entry(document).or_default().push(node.clone());
         }
     }
@@ -314,9 +308,11 @@ impl Lacking {
     }
 }
 
-/// The document that a node ran well and has lost with its disk: what it was assigned after that has failed there, so nothing in
-/// its inbox brings it back. It must say so: who runs its own file may have left a document that had lost its link there. One that
-/// has lost all tries the last one again first.
+/// Returns the last good document of a node that lost it together with its disk. The node's later assignment failed, so
+/// its inbox cannot restore the document.
+///
+/// The node must report the loss. Running the local configuration is not enough, because it may have abandoned a
+/// document that cut off its link. A node that lost all its state retries its latest assignment first.
 fn lost(state: &State, node: &NodeId, seen: &Seen) -> Option<Digest> {
     let epoch = state.documents.trust().epoch();
     let lost = seen.lost.filter(|lost| lost.epoch == epoch);
@@ -324,20 +320,20 @@ fn lost(state: &State, node: &NodeId, seen: &Seen) -> Option<Digest> {
     document.or_else(|| state.rollouts.kept(node, None).filter(|_| seen.lacks_all(epoch)))
 }
 
-/// Whether what a node says of a model counts. One whose disk takes no models says so of all that it is assigned: the one that a
-/// roll-out brings has failed, and those that were there before have not.
+/// Returns whether a node's verdict on a model counts. A node that cannot store models reports a failure for all of
+/// them, but only the model of the current rollout counts as failed.
 fn is_counted(state: &State, said: &NodeReport) -> bool {
     let brought = || state.rollouts.model_of(&said.node).zip(said.model.as_ref());
     !said.reason.starts_with(MODELS_NOT_STORED) || brought().is_some_and(|(model, said)| said.concerns(model))
 }
 
-/// What the nodes that have spoken say of their assignments, and what they lack.
+/// Turns the reports received since the last pass into verdict, enrollment and reassignment events.
 fn reported(state: &mut State, watch: &mut Watch, patience: Duration) -> Vec<What> {
     let mut lacking = Lacking { has_audience: state.rollouts.has_audience(), ..Lacking::default() };
     let (mut reports, epoch) = (Vec::<NodeReport>::new(), state.documents.trust().epoch());
     for node in state.fleet.take_fresh() {
         let Some(seen) = state.fleet.get(&node) else { continue };
-        // The number of another log, for something else, is no success of this one's.
+        // The same number from another log, with a different document, is not a success of this assignment.
         let is_other = state
             .rollouts
             .assignment(&node)
@@ -350,11 +346,11 @@ fn reported(state: &mut State, watch: &mut Watch, patience: Duration) -> Vec<Wha
         lacking.look(state, watch, (&node, seen));
         let Some(assignment) = state.rollouts.assignment(&node) else { continue };
         let at = Number::new(epoch, assignment.number);
-        // Also one that has a higher number, and finds this one older.
+        // This includes a node with a higher number, which rejects this assignment as outdated.
         match state.rollouts.is_outstanding(&node) && seen.number() != at {
             true => {
                 let failed = watch.refused(&node, seen, &assignment, patience);
-                // With the message it has refused the model that it is there for.
+                // Rejecting the message also rejects the model that the rollout assigns with it.
                 let model = failed.as_ref().and_then(|failed| Some((failed, state.rollouts.model_of(&node)?)));
                 let model = model.map(|(failed, model)| NodeReport {
                     model: Some(ModelSaid { name: model.name.clone(), version: model.version, mode: None }),
@@ -364,7 +360,7 @@ fn reported(state: &mut State, watch: &mut Watch, patience: Duration) -> Vec<Wha
             }
             false => drop(watch.refusing.remove(&node)),
         }
-        // A keyring with a higher epoch makes what it has the past's, also what it had decided.
+        // A keyring with a higher epoch invalidates the node's assignment, even one that it has already decided on.
         let is_past = seen.accepted.is_some_and(|(accepted, _)| accepted.epoch < epoch);
         let is_due = state.rollouts.is_outstanding(&node) || is_past;
         if seen.number() < at {
@@ -379,7 +375,7 @@ fn reported(state: &mut State, watch: &mut Watch, patience: Duration) -> Vec<Wha
     reported.chain(lacking.due()).collect()
 }
 
-/// Says once that gateways have taken numbers that this log has not given.
+/// Logs, once per conflict, that gateways have accepted assignment numbers that this log never issued.
 fn tell_ahead(state: &State, told: &mut Vec<Ahead>, now_ms: UnixMs) {
     let groups = state.all_ahead(now_ms);
     for group in groups.iter().filter(|group| !told.contains(&group.how)) {
@@ -388,23 +384,24 @@ fn tell_ahead(state: &State, told: &mut Vec<Ahead>, now_ms: UnixMs) {
     *told = groups.iter().map(|group| group.how).collect();
 }
 
-/// What tells who is absent.
 struct Times {
     now_ms: UnixMs,
-    /// Who was heard so long ago may still come back.
+    /// A node last seen within this time may still come back.
     patience_ms: u64,
-    /// Who was heard so long ago is there.
+    /// A node last seen within this time counts as online.
     present_ms: u64,
-    /// All that nodes have said since then is known.
+    /// Time since which all reports are known.
     known_ms: UnixMs,
 }
 
-/// Exposed nodes that were away when they got their assignment, and have not been heard for long. Who fell silent after that
-/// may have done so because of it: it is waited for until an operator declares the wave passed.
+/// Returns events for exposed nodes that were offline when they were assigned, and have been silent for long.
+///
+/// A node that went silent after its assignment may have been broken by it. The rollout waits for such a node until an
+/// operator promotes the wave.
 fn absent(state: &State, times: &Times) -> Vec<What> {
     let was_away = |node: &NodeId, at_ms: UnixMs| match state.fleet.get(node) {
         Some(seen) => seen.heard_ms < at_ms && !seen.is_present(at_ms, times.present_ms),
-        // What it said before an older assignment may be forgotten; the lead of that time has judged it.
+        // Older reports may have expired, but the leader at that time has already judged the node.
         None => times.known_ms <= at_ms,
     };
     let is_gone = |node: &&NodeId| {
@@ -433,10 +430,9 @@ mod tests {
     use tidegate_fleet::artefact::{Mode, ModelAssigned, Trust};
     use tidegate_fleet::report::{self, ModelOutcome, Outcome, Running};
 
-    /// The gateway's own file.
+    /// The state of a gateway that runs only its local configuration.
     const OWN: Running = Running { epoch: 0, number: 0, sha256: None };
 
-    /// What a lead knows.
     struct Lead {
         state: State,
         watch: Watch,
@@ -462,12 +458,12 @@ mod tests {
             self.event(at_ms, Author::Operator { name: "ada".into() }, what);
         }
 
-        /// A roll-out to all is created, and begins at `at_ms` with these.
+        /// Creates a rollout for all gateways and starts it at `at_ms` with `nodes`.
         fn roll_out(&mut self, at_ms: UnixMs, nodes: &[&str]) {
             self.bring(at_ms, nodes, Some(Digest([1; 32])), None);
         }
 
-        /// The same of this document or model.
+        /// Creates and starts a rollout of the given document or model.
         fn bring(&mut self, at_ms: UnixMs, nodes: &[&str], target: Option<Digest>, model: Option<ModelAssigned>) {
             let waves = vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }];
             let rollout = RolloutId::from("r");
@@ -486,7 +482,7 @@ mod tests {
             self.order(at_ms, What::Started { rollout });
         }
 
-        /// A gateway that runs `committed` says something.
+        /// Applies a report from a gateway that runs `committed`.
         fn hear(&mut self, node: &str, heard_ms: u64, committed: Running, what: report::What) {
             let assigned = self.state.rollouts.assignment(&NodeId::from(node)).map(|assigned| assigned.number);
             let report = report::NodeReport {
@@ -534,7 +530,7 @@ mod tests {
         };
         assert_eq!(absent(1_000, 0), ["away", "never"]);
         assert_eq!(absent(86_400_000, 0), ["away", "never", "stopped"]);
-        // What was said at that time is not kept any more: nobody knows whether it was there.
+        // Reports from that time have expired, so it is unknown whether the gateway was online.
         assert_eq!(absent(86_400_000, begun_ms + 1), ["away", "stopped"]);
     }
 
@@ -554,7 +550,7 @@ mod tests {
         }
     }
 
-    /// Assigned to press-7, which says this of it.
+    /// Assigns `document` to press-7, which reports `verdict`.
     fn assigned(lead: &mut Lead, document: Digest, verdict: Verdict) -> u64 {
         let node = NodeId::from("press-7");
         lead.order(1, What::Assigned { nodes: vec![node.clone()], target: Some(document) });
@@ -564,12 +560,12 @@ mod tests {
         number
     }
 
-    /// Its disk does not hold the document of this assignment any more.
+    /// Returns a report that the document of assignment `number` is no longer on the gateway's disk.
     fn damaged(number: u64) -> report::What {
         decided(3, number, Outcome::Fallback, "slot-damaged")
     }
 
-    /// The decision that its record counts as `seq`.
+    /// Returns a decision report with sequence number `seq`.
     fn decided(seq: u64, number: u64, outcome: Outcome, reason: &str) -> report::What {
         report::What::Decided { seq, epoch: 0, number, outcome, reason: reason.to_owned(), detail: String::new() }
     }
@@ -583,7 +579,7 @@ mod tests {
         assigned(&mut lead, bad, Verdict::Failure);
         lead.hear("press-7", 1, Running { epoch: 0, number, sha256: Some(artefact(good)) }, present());
         assert_eq!(lead.due(), []);
-        // Its disk cannot be read: it says so of the first assignment, and runs its own file.
+        // The gateway's disk is unreadable. It reports that for the first assignment and runs its local configuration.
         lead.hear("press-7", 2, OWN, damaged(number));
         let again = What::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good) };
         assert_eq!(lead.due(), std::slice::from_ref(&again));
@@ -657,7 +653,7 @@ mod tests {
         lead.hear("press-7", 2, OWN, damaged(number));
         let again = What::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(first) };
         assert_eq!(lead.due(), [again], "it ran the first, and never the second");
-        // It lost the link with the newest one, and left it; its report of that is not kept for ever.
+        // The gateway lost its link with the newest document and reverted it. The report of that eventually expires.
         let mut lead = Lead::new();
         lead.watch.reports_since = Some(Instant::now());
         assigned(&mut lead, first, Verdict::Success);

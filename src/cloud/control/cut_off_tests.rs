@@ -1,6 +1,6 @@
-//! What a process believes and decides while it cannot read what gateways say, and after that.
+//! Tests the decisions of a cloud process during and after an outage of the reports topic.
 
-use super::super::wire::{Entry, Place};
+use super::super::wire::{Entry, Position};
 use super::*;
 use crate::rollout::{Audience, Event, Plan};
 use tidegate_common::observe::metrics::Metrics;
@@ -14,7 +14,7 @@ const NOW_MS: i64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// A process whose tasks never run: the tests tell it what they would.
+/// Returns a control plane whose tasks never run; the tests supply their inputs.
 fn control() -> Control {
     let (clock, mut config) = (Clock::set_to(NOW_MS).0, CloudConfig::default());
     config.control.absent_after = DAY;
@@ -26,7 +26,7 @@ fn log(control: &Control, at_ms: u64, what: What) {
     control.lock().state.log(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
 }
 
-/// A roll-out to `node` alone begins.
+/// Starts a rollout to `node` only.
 fn roll_out(control: &Control, at_ms: u64, rollout: &RolloutId, node: &NodeId) {
     let mut plan = Plan::default();
     plan.waves.iter_mut().for_each(|wave| wave.soak_ms = 0);
@@ -40,7 +40,7 @@ fn roll_out(control: &Control, at_ms: u64, rollout: &RolloutId, node: &NodeId) {
     }
 }
 
-/// The reader of reports was at their end, and has lost the topic.
+/// Simulates a report reader that caught up and then lost the topic.
 fn cut_off(control: &Control) {
     control.caught_up(REPORTS);
     control.problem(REPORTS, "the broker is away".to_owned());
@@ -59,7 +59,7 @@ async fn no_wave_is_over_while_nobody_hears_of_failures() {
     assert_eq!(control.due(&mut watch, 1), [What::Advanced { rollout, wave: 1 }]);
 }
 
-/// Topics move to other brokers more often than some gateways are away.
+/// Topics can move between brokers several times while a gateway is offline.
 #[tokio::test]
 async fn who_is_away_for_a_day_is_given_up_although_the_reports_were_lost_meanwhile() {
     let (control, rollout, node) = (control(), RolloutId::from("r"), NodeId::from("press-7"));
@@ -95,7 +95,7 @@ async fn who_spoke_last_while_nobody_heard_it_is_not_there() {
             what: report::What::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() },
         };
         let entry = Entry {
-            place: Place { ledger: 1, entry: 1 },
+            place: Position { ledger: 1, entry: 1 },
             key: Some("press-7".to_owned()),
             properties: Vec::new(),
             published_ms: NOW_MS as u64 - HOUR_MS,
@@ -115,7 +115,7 @@ async fn who_spoke_last_while_nobody_heard_it_is_not_there() {
 async fn a_report_that_does_not_count_is_counted_once_and_not_again_at_every_start() {
     let (clock, metrics) = (Clock::set_to(NOW_MS).0, Metrics::default());
     let control = Control::start(&Tasks::new(), &CloudConfig::default(), Default::default(), &clock, &metrics).unwrap();
-    let (place, properties) = (Place { ledger: 1, entry: 1 }, Vec::new());
+    let (place, properties) = (Position { ledger: 1, entry: 1 }, Vec::new());
     let entry = Entry { place, key: None, properties, published_ms: NOW_MS as u64, payload: None };
     let counted = |count: u8| {
         control.take_report(entry.clone());

@@ -1,4 +1,4 @@
-//! The signed documents and the newest keyring, as they lie in their topic. [pure]
+//! Indexes the signed documents and the newest keyring from the documents topic. [pure]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -7,60 +7,58 @@ use tidegate_common::event::Timestamp;
 use tidegate_config::overlay::{Header, Pushed, check_alone};
 use tidegate_fleet::artefact::{Digest, Envelope, KeyId, Kind, Refusal, Trust};
 
-/// Documents whose envelopes are kept in memory, newest first; others are fetched from their topic again.
+/// Maximum number of document envelopes cached in memory. Older ones are fetched from the topic on demand.
 pub const HELD_MAX: usize = 100;
 
-/// Bytes of the envelopes that are kept in memory. One at least is, whatever its size.
+/// Maximum total size of the cached envelopes, in bytes. The newest is always cached, whatever its size.
 pub const HELD_BYTES_MAX: usize = 64 << 20;
 
-/// Documents that are known; one more forgets the oldest tenth of those that nobody is to run. Some 300 bytes each, and a
-/// change an hour for a year.
+/// Maximum number of indexed documents, enough for one change per hour for a year at about 300 bytes each. Beyond it,
+/// the oldest tenth of the unused documents is dropped.
 pub const KNOWN_MAX: usize = 10_000;
 
-/// Where a message lies in its topic.
+/// Position of a message in its Pulsar topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
-    /// Ledger.
     pub ledger: u64,
-    /// Entry in it.
     pub entry: u64,
 }
 
-/// What is known of a document.
+/// Metadata of a stored configuration document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
-    /// Of its text.
+    /// SHA-256 of the document's text.
     pub sha256: Digest,
-    /// As its `[document]` says.
+    /// The version from the `[document]` section.
     pub version: u64,
-    /// When gateways no longer take it.
+    /// Time after which gateways reject the document.
     pub expires: Option<Timestamp>,
-    /// Bytes of its text.
+    /// Size of the text, in bytes.
     pub bytes: usize,
-    /// Whose signature was found good when it was read.
+    /// The key whose signature was verified when the document was read.
     pub signer: KeyId,
-    /// Whose signatures it says that it has, that one's among them.
+    /// IDs of all keys that the envelope lists as signers, including `signer`. The others are unverified.
     pub keys: Vec<KeyId>,
-    /// Who stored it.
+    /// Name of the operator who uploaded the document.
     pub by: String,
-    /// When, in milliseconds since 1970.
+    /// Upload time, in Unix milliseconds.
     pub at_ms: u64,
-    /// The keys that it sets.
+    /// The configuration keys that the document sets.
     pub sets: Vec<String>,
-    /// Where it lies.
+    /// Position in the documents topic.
     pub place: Position,
 }
 
-/// An envelope that is wanted.
+/// The location of a document's envelope.
 #[derive(Clone, Debug)]
 pub enum Found {
-    /// It is here.
+    /// The envelope is in memory.
     Here(Arc<Envelope>),
-    /// It has to be fetched.
+    /// The envelope must be fetched from this position in the topic.
     There(Position),
 }
 
-/// Documents and keyring. Whoever has read as far has the same.
+/// The documents and keyring in a topic. Every process that has read to the same position has the same state.
 pub struct Documents {
     trust: Trust,
     keyring: Option<Envelope>,
@@ -70,30 +68,28 @@ pub struct Documents {
     held_bytes: usize,
 }
 
-/// What a message of the topic was.
+/// The effect of one message of the documents topic.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Stored {
-    /// A document.
     Document(Digest),
-    /// One that was known, with other signatures: these count from now on.
+    /// A known document was stored again. Its new signatures replace the old ones.
     Again(Digest),
-    /// A keyring that is in effect from now on.
+    /// A keyring with this version took effect.
     Keyring(u64),
 }
 
-/// Where a message came from.
+/// Position, author and time of a message in the documents topic.
 #[derive(Clone, Debug)]
 pub struct Origin {
-    /// Where it lies.
     pub place: Position,
-    /// Who stored it.
+    /// Name of the operator who uploaded the message.
     pub by: String,
-    /// When, in milliseconds since 1970.
+    /// Upload time, in Unix milliseconds.
     pub at_ms: u64,
 }
 
 impl Documents {
-    /// None yet; `trust` says whose documents and keyrings count.
+    /// Creates an empty index that accepts documents and keyrings signed by the keys in `trust`.
     pub fn new(trust: Trust) -> Self {
         Self {
             trust,
@@ -105,7 +101,7 @@ impl Documents {
         }
     }
 
-    /// Takes the next message of the topic. What is refused would be refused by every gateway with the same keys.
+    /// Applies the next message of the topic. Rejects it if a gateway with the same trusted keys would.
     pub fn apply(&mut self, bytes: &[u8], origin: Origin) -> Result<Stored, Refusal> {
         let envelope =
             Envelope::decode(bytes).map_err(|e| Refusal::Malformed { what: Kind::Config, why: e.to_string() })?;
@@ -116,11 +112,12 @@ impl Documents {
         }
         let verified = self.trust.verify(envelope.clone(), Kind::Config)?;
         let unreadable = |why: String| Refusal::Document { why };
-        let text = std::str::from_utf8(verified.payload()).map_err(|_| unreadable("it is not UTF-8".to_owned()))?;
+        let text = std::str::from_utf8(verified.payload()).map_err(|_| unreadable("the text is not valid UTF-8".to_owned()))?;
         let Header { version, expires } = Header::of("document", text).map_err(|e| unreadable(e.to_string()))?;
-        let version = version.ok_or_else(|| unreadable("it has no [document] version".to_owned()))?;
+        let version = version.ok_or_else(|| unreadable("[document] version is missing".to_owned()))?;
         let sha256 = Digest::of(verified.payload());
-        // A later version of Tidegate may have stored what this one cannot read: gateways judge for themselves.
+        // A newer Tidegate may have stored a document that this version cannot parse. Keep it: gateways validate it
+        // themselves.
         let sets = check_alone(Pushed { name: "document", text }).map(|read| read.sets.into_iter().collect());
         let Origin { place, by, at_ms } = origin;
         let (signer, bytes, sets) = (verified.signer(), text.len(), sets.unwrap_or_default());
@@ -136,12 +133,12 @@ impl Documents {
         Ok(Stored::Document(sha256))
     }
 
-    /// Whether there are more than need be.
+    /// Returns whether the index holds more than [`KNOWN_MAX`] documents.
     pub fn are_many(&self) -> bool {
         self.order.len() > KNOWN_MAX
     }
 
-    /// Forgets the oldest that are not in use, and some more, so that this is rare.
+    /// Drops the oldest unused documents, down to 90% of the limit so that this runs rarely.
     pub fn forget_oldest(&mut self, is_in_use: impl Fn(Digest) -> bool) {
         let mut surplus = self.order.len().saturating_sub(KNOWN_MAX - KNOWN_MAX / 10);
         let known = &mut self.known;
@@ -155,7 +152,7 @@ impl Documents {
         });
     }
 
-    /// Keeps an envelope in memory, as the newest.
+    /// Caches an envelope as the newest, evicting old ones to stay within the limits.
     pub fn hold(&mut self, sha256: Digest, envelope: Envelope) {
         let size = |envelope: &Envelope| envelope.unverified_payload().len();
         if let Some(i) = self.held.iter().position(|(held, _)| *held == sha256)
@@ -171,7 +168,7 @@ impl Documents {
         }
     }
 
-    /// A document's envelope; `None`: nobody stored it.
+    /// Locates a document's envelope, or returns `None` if the document is unknown.
     pub fn find(&self, sha256: Digest) -> Option<Found> {
         if let Some((_, envelope)) = self.held.iter().find(|(held, _)| *held == sha256) {
             return Some(Found::Here(envelope.clone()));
@@ -179,27 +176,24 @@ impl Documents {
         self.known.get(&sha256).map(|known| Found::There(known.place))
     }
 
-    /// What is known of a document.
     pub fn get(&self, sha256: Digest) -> Option<&Known> {
         self.known.get(&sha256)
     }
 
-    /// All of them, newest first.
     pub fn newest_first(&self) -> impl Iterator<Item = &Known> {
         self.order.iter().rev().filter_map(|sha256| self.known.get(sha256))
     }
 
-    /// The highest version of all; 0: there is none.
+    /// Returns the highest document version, or 0 if there are no documents.
     pub fn version_max(&self) -> u64 {
         self.known.values().map(|known| known.version).max().unwrap_or(0)
     }
 
-    /// Whose documents and keyrings count, the newest keyring included.
+    /// Returns the trusted keys, with the newest keyring applied.
     pub fn trust(&self) -> &Trust {
         &self.trust
     }
 
-    /// The newest keyring.
     pub fn keyring(&self) -> Option<&Envelope> {
         self.keyring.as_ref()
     }
@@ -217,8 +211,8 @@ mod tests {
 
     fn trusting(artefact: u8, root: u8) -> Documents {
         let downlink = Downlink {
-            artefact_keys: vec![key(artefact).public().to_string()],
-            roots: vec![key(root).public().to_string()],
+            artifact_keys: vec![key(artefact).public().to_string()],
+            root_keys: vec![key(root).public().to_string()],
             ..Downlink::default()
         };
         Documents::new(Trust::new(&downlink).unwrap())

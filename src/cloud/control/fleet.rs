@@ -1,4 +1,4 @@
-//! What the nodes say of themselves: the last report of each. [pure]
+//! Tracks the state that each node last reported. [pure]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,147 +11,145 @@ use tidegate_fleet::number::Number;
 use tidegate_fleet::reason::Reason;
 use tidegate_fleet::report::{Lane, ModelOutcome, ModelPresent, NodeReport, Outcome, Running, What};
 
-/// Nodes that are remembered: as many as roll-outs can name. Some 1 KB each.
+/// Maximum number of tracked nodes, about 1 KB each. Equal to the number that rollouts can address.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
-/// What they may take in memory, as [`Seen::bytes`] counts: 100,000 of the usual size several times over.
+/// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical nodes several
+/// times over.
 pub const BYTES_MAX: usize = 256 << 20;
 
-/// A node without an assignment that is silent for so long is forgotten. What it said is not kept longer in Pulsar either.
+/// Silence after which a node without an assignment is forgotten. Pulsar does not retain its reports any longer either.
 pub const SILENT_MAX: Duration = Duration::from_secs(3 * 86_400);
 
-/// The same when there is no room for others.
+/// Replaces [`SILENT_MAX`] while the fleet table is full.
 const SILENT_MAX_FULL: Duration = Duration::from_secs(3600);
 
-/// Longest name of a lane or group, version or incarnation that is kept, as configuration allows them.
+/// Maximum stored length of a lane, group, version or incarnation name, in bytes. Matches the configuration's limit.
 const NAME_MAX: usize = 64;
 
-/// Longest text of a report that is kept.
+/// Maximum stored length of a text in a report, in bytes.
 const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
 
-/// What a node says of another one with its identity counts for so long after its next word: some presences.
+/// Time for which a duplicate identity report stays valid, measured against the node's latest presence report. It spans
+/// several report intervals.
 const TWIN_FOR_MS: u64 = 150_000;
 
-/// Most lanes of a node that are kept.
+/// Maximum number of lanes stored per node.
 const LANES_MAX: usize = 32;
 
-/// A node that says it comes back later than this is missed all the same.
+/// Upper limit on the report interval that a node announces, in seconds. A longer interval does not delay marking it
+/// offline.
 pub const NEXT_S_MAX: u64 = 3600;
 
-/// Most groups of a node that are kept, as many as its configuration can have.
+/// Maximum number of groups stored per node. Matches the configuration's limit.
 const GROUPS_MAX: usize = 64;
 
-/// What a node said last.
+/// The state that a node last reported.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Seen {
-    /// When it was heard last, in milliseconds since 1970 on this machine's clock.
+    /// Time of the latest report, in Unix milliseconds on this machine's clock.
     pub heard_ms: u64,
-    /// When it was heard first, since it is remembered: another gateway of a name that was forgotten has another time.
+    /// Time of the first report since the node was last forgotten. Distinguishes gateways that reuse a name.
     pub first_ms: u64,
-    /// The outbox's life.
+    /// Random ID of the node's outbox.
     pub incarnation: String,
-    /// Version of the program.
+    /// Tidegate version that the node runs.
     pub software: String,
-    /// `node.groups`.
+    /// The node's `node.groups` setting.
     pub groups: Vec<String>,
-    /// What is committed.
+    /// The committed configuration.
     pub committed: Running,
-    /// What is on trial.
+    /// The configuration that is on trial, if any.
     pub trial: Option<Running>,
-    /// The last assignment that it took, and since when it says so; `None`: an older version, which does not tell.
+    /// The last accepted assignment and when it was first reported. `None` for older gateways, which do not report it.
     pub accepted: Option<(Number, u64)>,
-    /// It has stopped in order.
+    /// Whether the node shut down cleanly.
     pub left: bool,
-    /// When it said last that it is there, in milliseconds since 1970 on this machine's clock; 0: not yet.
+    /// Time of the latest presence report, in Unix milliseconds on this machine's clock. Zero if there was none.
     pub present_ms: u64,
-    /// How long the process runs, in seconds, when it was present last.
+    /// Process uptime in the latest presence report, in seconds.
     pub uptime_s: u64,
-    /// When the next report can be expected, in seconds.
+    /// Announced time until the next report, in seconds.
     pub next_s: u64,
-    /// When it said last that another gateway has its identity; 0: never.
+    /// Time of the latest duplicate identity report, in Unix milliseconds. Zero if there was none.
     pub twin_ms: u64,
-    /// What waits in each lane.
+    /// Backlog of each lane.
     pub lanes: Vec<Lane>,
-    /// What became of its assignment, or of the one before.
+    /// Result of the node's current or previous assignment.
     pub decided: Option<Decided>,
-    /// The last assignment whose committed document its disk does not hold any more, as it says.
+    /// The last assignment whose committed document the node reported as missing from its disk.
     pub lost: Option<Number>,
-    /// The record of what it ran is lost, with the disk or alone, and it has run no document since.
+    /// Whether the node lost its trial record, alone or with its disk, and has run no document since.
     pub is_bare: bool,
-    /// The last message that was no offer.
+    /// The last inbox message that the node rejected.
     pub refused: Option<Refused>,
-    /// Its models.
+    /// Status of the node's models in its latest presence report.
     pub models: Vec<ModelPresent>,
-    /// What became of the models of its newest assignment last, by name and version; at most [`MODELS_MAX`].
+    /// Latest result for each model version in the node's newest assignment, at most [`MODELS_MAX`].
     pub told: Vec<ModelTold>,
-    /// What it was counted as.
+    /// Size of this record as last added to the fleet's memory total, in bytes.
     counted: usize,
 }
 
-/// What became of an assignment.
+/// The result of an assignment, as reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decided {
-    /// The assignment's epoch.
+    /// Keyring epoch of the assignment.
     pub epoch: u64,
-    /// The assignment's.
     pub number: u64,
-    /// What became of it.
     pub outcome: Outcome,
-    /// Code, and words.
+    /// Reason code, followed by details.
     pub reason: String,
-    /// When it was heard, in milliseconds since 1970.
+    /// Time of the report, in Unix milliseconds.
     pub heard_ms: u64,
 }
 
-/// What became of an assigned model.
+/// The result of a model assignment, as reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ModelTold {
-    /// The model.
     pub name: Name,
-    /// Its version.
     pub version: u64,
-    /// By which assignment, and which of the node's reports it was.
+    /// The assignment number and the report's sequence number, which together order the results.
     pub at: (Number, u64),
-    /// What became of it.
     pub outcome: ModelOutcome,
-    /// Code, and words.
+    /// Reason code, followed by details.
     pub reason: String,
-    /// When it was heard, in milliseconds since 1970.
+    /// Time of the report, in Unix milliseconds.
     pub heard_ms: u64,
 }
 
-/// A message that a node did not take for an offer.
+/// An inbox message that a node rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// Code, and words.
+    /// Reason code, followed by details.
     pub reason: String,
-    /// When it was heard, in milliseconds since 1970.
+    /// Time of the report, in Unix milliseconds.
     pub heard_ms: u64,
 }
 
-/// What the log of roll-outs says while a report is read.
+/// The state of the rollout log against which a report is checked.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Log {
-    /// The number of the node's assignment.
+    /// Number of the node's current assignment, if it has one.
     pub assigned: Option<u64>,
-    /// Events read: no assignment has a higher number.
+    /// Number of log events read so far. No assignment has a higher number.
     pub index: u64,
 }
 
-/// See the module.
+/// The last reported state of every known node.
 #[derive(Debug, Default)]
 pub struct Fleet {
     nodes: BTreeMap<NodeId, Seen>,
-    /// Who has spoken since somebody looked.
+    /// Nodes that have reported since the last [`Fleet::take_fresh`].
     fresh: BTreeSet<NodeId>,
-    /// Of all of them.
+    /// Estimated memory use of all nodes, in bytes.
     bytes: usize,
-    /// When the first report of all was heard.
+    /// Time of the oldest report that was read, in Unix milliseconds.
     since_ms: Option<u64>,
 }
 
 impl Fleet {
-    /// Takes a report that was heard at `heard_ms`, while the log of roll-outs stands at `log`.
+    /// Applies a report received at `heard_ms`. Fails if the report is ahead of `log` or the table is full.
     pub fn apply(&mut self, report: NodeReport, heard_ms: u64, log: Log) -> Result<(), Dropped> {
         self.since_ms.get_or_insert(heard_ms);
         let node = NodeId::from(report.node.as_str());
@@ -160,8 +158,8 @@ impl Fleet {
         {
             return Err(Dropped::Ahead { number, index: log.index });
         }
-        // Whoever may write reports can invent any number of gateways. One with an assignment has its place all the same, or a roll-out would go on
-        // without it; the log has no more of these than `NODES_MAX`.
+        // Anyone who can write reports can invent gateways. A node with an assignment is admitted even if the table is
+        // full, or its rollout would proceed without it. The log has at most `NODES_MAX` such nodes.
         let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
         if is_full && log.assigned.is_none() && !self.nodes.contains_key(&node) {
             return Err(Dropped::Full);
@@ -169,10 +167,11 @@ impl Fleet {
         let seen = self.nodes.entry(node.clone()).or_insert_with(|| Seen::new(&report, heard_ms));
         self.bytes = self.bytes.saturating_sub(seen.counted);
         if seen.incarnation != name(report.incarnation.clone()) {
-            // Another life: what the one before decided says nothing of it.
+            // The outbox was replaced, so the results of the previous incarnation no longer apply.
             (seen.decided, seen.lost, seen.refused, seen.told) = (None, None, None, Vec::new());
         }
-        // The backlog of a process that starts is read in order; a clock that was set back must not hide a node.
+        // Reports are read in order, also at startup. Do not compare times: a clock that was set back must not hide a
+        // node.
         seen.heard_ms = heard_ms;
         (seen.incarnation, seen.software) = (name(report.incarnation), name(report.software));
         seen.groups = report.groups.into_iter().take(GROUPS_MAX).map(name).collect();
@@ -189,7 +188,7 @@ impl Fleet {
                 let short = |lane: Lane| Lane { name: name(lane.name), ..lane };
                 seen.lanes = lanes.into_iter().take(LANES_MAX).map(short).collect();
             }
-            // Lost events are taken into the lanes' accounts.
+            // Loss reports are handled by the lanes' checkpoints.
             What::Leaving | What::Lost { .. } => {}
             What::Twin => seen.twin_ms = heard_ms,
             What::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
@@ -198,7 +197,7 @@ impl Fleet {
                 seen.tell(ModelTold { name, version, at, outcome, reason, heard_ms });
             }
             What::Decided { seq, epoch, number, outcome, reason, detail } => {
-                // The first word of a new record. What the one before it decided is tried again.
+                // The first report from a new trial record. The node retries whatever its previous record had decided.
                 if seq == 1 && outcome != Outcome::Committed && seen.committed.sha256.is_none() && !seen.is_bare {
                     (seen.is_bare, seen.decided) = (true, None);
                 }
@@ -206,12 +205,12 @@ impl Fleet {
                     seen.lost = seen.lost.max(Some(Number::new(epoch, number)));
                 }
                 let told = Decided { epoch, number, outcome, reason: words(reason, detail), heard_ms };
-                // Repeated ones come in any order; of one number the failure counts.
+                // Repeated reports arrive in any order. For the same number, a failure wins.
                 let counts = |before: &Decided| {
                     let (is, was) = (Number::new(epoch, number), before.at());
                     before.number != number || was < is || (was == is && verdict(outcome) >= verdict(before.outcome))
                 };
-                // No other number may stand in the way of the one that is waited for.
+                // A result for another number must not replace the result that the rollout is waiting for.
                 if log.assigned == Some(number) && seen.decided.as_ref().is_none_or(counts) {
                     seen.decided = Some(told);
                 }
@@ -222,7 +221,7 @@ impl Fleet {
         }
         seen.counted = seen.bytes();
         if self.bytes + seen.counted > BYTES_MAX {
-            // What is needed to lead it is kept.
+            // Over the memory limit, keep only what rollouts need.
             (seen.lanes, seen.models, seen.told, seen.counted) = (Vec::new(), Vec::new(), Vec::new(), 0);
             seen.counted = seen.bytes();
         }
@@ -231,7 +230,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Forgets nodes without an assignment that have been silent for long, and gives them.
+    /// Removes and returns the nodes that have no assignment and have been silent for too long.
     pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
         let patience = if is_full { SILENT_MAX_FULL } else { SILENT_MAX };
@@ -243,43 +242,40 @@ impl Fleet {
         gone
     }
 
-    /// What a node said last.
     pub fn get(&self, node: &NodeId) -> Option<&Seen> {
         self.nodes.get(node)
     }
 
-    /// All of them, by name, after `after`.
+    /// Returns the nodes in name order, starting after `after`.
     pub fn after(&self, after: Option<&NodeId>) -> impl Iterator<Item = (&NodeId, &Seen)> {
         let from = after.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
         self.nodes.range::<NodeId, _>((from, std::ops::Bound::Unbounded))
     }
 
-    /// When the first report of all was heard: what was said before is not kept any more.
+    /// Returns the time of the oldest report that was read. Earlier reports are no longer retained.
     pub fn since_ms(&self) -> Option<u64> {
         self.since_ms
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Who has spoken since the last call.
+    /// Returns the nodes that have reported since the last call.
     pub fn take_fresh(&mut self) -> BTreeSet<NodeId> {
         std::mem::take(&mut self.fresh)
     }
 
-    /// Everybody counts as having spoken: for a controller that begins.
+    /// Marks every node as having just reported, so that a new controller processes all of them.
     pub fn all_fresh(&mut self) {
         self.fresh = self.nodes.keys().cloned().collect();
     }
 
-    /// Forgets a node that is gone for good.
+    /// Removes a node that is permanently gone.
     pub fn forget(&mut self, node: &NodeId) {
         self.bytes = self.bytes.saturating_sub(self.nodes.remove(node).map_or(0, |seen| seen.counted));
         self.fresh.remove(node);
@@ -287,7 +283,7 @@ impl Fleet {
 }
 
 impl Seen {
-    /// Two gateways have this identity: it says so with every presence.
+    /// Returns whether the node currently reports a duplicate identity, which it repeats with every presence report.
     pub fn has_twin(&self) -> bool {
         self.twin_ms > 0 && self.present_ms.saturating_sub(self.twin_ms) < TWIN_FOR_MS
     }
@@ -318,8 +314,10 @@ impl Seen {
         }
     }
 
-    /// Of the versions of one model those of the newest assignment count, which tells of all of them; of each the newest
-    /// report. They come again, and in any order.
+    /// Records a model result. Results can repeat and arrive in any order.
+    ///
+    /// For each model only the newest assignment counts, because it covers all versions. For each version only the
+    /// newest report counts.
     fn tell(&mut self, told: ModelTold) {
         let is_past = |before: &ModelTold| before.name == told.name && before.at.0 > told.at.0;
         if self.told.iter().any(is_past) {
@@ -341,15 +339,16 @@ impl Seen {
         }
     }
 
-    /// What it takes in memory, and no less than its part of an answer.
+    /// Estimates this record's memory use in bytes. The estimate is also an upper bound for its size in an API
+    /// response.
     pub fn bytes(&self) -> usize {
-        /// The record, its place in the map, and the words around it in an answer.
+        /// Fixed overhead per node: the struct, its map entry and its JSON field names.
         const RECORD: usize = 1024;
-        /// Each string of a list, and its numbers.
+        /// Overhead per list item: the string header and numeric fields.
         const ITEM: usize = 64;
         let lanes: usize = self.lanes.iter().map(|lane| lane.name.len() + ITEM).sum();
         let groups: usize = self.groups.iter().map(|group| group.len() + ITEM).sum();
-        // With what they score.
+        // Includes the model's scores.
         let models: usize = self.models.iter().map(|model| model.name.as_str().len() + 6 * ITEM).sum();
         let told: usize = self.told.iter().map(|told| told.name.as_str().len() + told.reason.len() + 2 * ITEM).sum();
         let reasons = self.decided.as_ref().map_or(0, |d| d.reason.len())
@@ -357,14 +356,17 @@ impl Seen {
         RECORD + lanes + groups + models + told + reasons + self.incarnation.len() + self.software.len()
     }
 
-    /// Whether it counts as there: heard within `present_ms`, or within twice the time that it said itself.
+    /// Returns whether the node is online: not stopped, and seen within `present_ms` or twice its announced report
+    /// interval.
     pub fn is_present(&self, now_ms: u64, present_ms: u64) -> bool {
         let patience = present_ms.max(self.next_s.saturating_mul(2_000));
         !self.left && now_ms.saturating_sub(self.heard_ms) <= patience
     }
 
-    /// What a roll-out counts of all this: of the keyring's epoch alone, for the numbers of another one are another log's, or
-    /// a thief's. A node that runs what it was assigned has succeeded, whether or not somebody heard it say so.
+    /// Returns the node's verdicts on its document assignments. Running the assigned document counts as success, even
+    /// if the result report was missed.
+    ///
+    /// Only the keyring's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
     pub fn verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeReport> + use<> {
         let report =
             |number, verdict, reason| rollout::NodeReport { node: node.clone(), number, model: None, verdict, reason };
@@ -382,7 +384,7 @@ impl Seen {
         decided.into_iter().chain(runs)
     }
 
-    /// What a roll-out counts of what it said of its models, of the keyring's epoch alone.
+    /// Returns the node's verdicts on its model assignments in the keyring's `epoch`.
     pub fn model_verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeReport> {
         let of_epoch = self.told.iter().filter(move |told| told.at.0.epoch == epoch);
         of_epoch.filter_map(move |told| {
@@ -399,12 +401,13 @@ impl Seen {
         })
     }
 
-    /// Whether it runs or tries something else than `target` under this number: another log gave it.
+    /// Returns whether the node runs or trials a document other than `target` under `number`, which means that another
+    /// log issued it.
     pub fn has_other(&self, number: Number, target: Option<Digest>) -> bool {
         [Some(self.committed), self.trial].into_iter().flatten().any(|has| has.at() == number && has.sha256 != target)
     }
 
-    /// Whether it has lost all that it ran, and what it was assigned in this epoch has failed there since.
+    /// Returns whether the node lost all its state, and its assignment in `epoch` has failed since.
     pub fn lacks_all(&self, epoch: u64) -> bool {
         let has_failed = |decided: &Decided| {
             decided.epoch == epoch && matches!(decided.outcome, Outcome::Reverted | Outcome::Refused)
@@ -412,7 +415,7 @@ impl Seen {
         self.is_bare && self.trial.is_none() && self.decided.as_ref().is_some_and(has_failed)
     }
 
-    /// The highest number that it is known to have.
+    /// Returns the highest assignment number that the node is known to have.
     pub fn number(&self) -> Number {
         let decided = self.decided.as_ref().map_or(Number::default(), Decided::at);
         self.committed.at().max(self.trial.map_or(Number::default(), |trial| trial.at())).max(decided)
@@ -420,13 +423,13 @@ impl Seen {
 }
 
 impl Decided {
-    /// The assignment's place.
+    /// Returns the assignment number, including its epoch.
     pub fn at(&self) -> Number {
         Number::new(self.epoch, self.number)
     }
 }
 
-/// What a roll-out counts; `None`: a newer assignment is decided instead.
+/// Maps an outcome to a rollout verdict. Returns `None` if a newer assignment superseded it.
 fn verdict(outcome: Outcome) -> Option<Verdict> {
     match outcome {
         Outcome::Committed => Some(Verdict::Success),
@@ -443,7 +446,7 @@ fn words(code: String, detail: String) -> String {
     }
 }
 
-/// What others said, in a bounded length and on one line.
+/// Truncates untrusted text to [`TEXT_MAX`] bytes and replaces control characters with spaces.
 pub fn cut(text: String) -> String {
     cut_to(text, TEXT_MAX)
 }
@@ -458,10 +461,10 @@ fn cut_to(mut text: String, bytes_max: usize) -> String {
         text.truncate(end);
     }
     if text.chars().any(char::is_control) {
-        // Each would be six characters of an answer.
+        // JSON would escape each control character as six bytes.
         text = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     }
-    // What was cut is not kept in memory.
+    // Free the capacity of the truncated part.
     text.shrink_to_fit();
     text
 }
@@ -484,7 +487,7 @@ mod tests {
         }
     }
 
-    /// The number is assigned, or nothing is.
+    /// Returns a log state in which `number` is assigned (nothing if 0).
     fn at(number: u64) -> Log {
         Log { assigned: (number > 0).then_some(number), index: 10 }
     }
@@ -505,7 +508,7 @@ mod tests {
         assert_eq!(fleet.apply(report(4, decided(5, Outcome::Reverted)), 10, at(5)), Ok(()));
         let failure = (5, Verdict::Failure, "code: words".into());
         assert_eq!(verdicts(&fleet), [failure.clone(), (4, Verdict::Success, String::new())]);
-        // An older one that is told again changes nothing; nor does a success of the same number.
+        // A repeated older report changes nothing, and neither does a success for the same number.
         fleet.apply(report(4, decided(4, Outcome::Committed)), 11, at(5)).unwrap();
         fleet.apply(report(5, decided(5, Outcome::Committed)), 12, at(5)).unwrap();
         assert_eq!(verdicts(&fleet), [failure]);
@@ -525,7 +528,7 @@ mod tests {
         fleet.apply(report(0, decided(5, Outcome::Reverted)), 2, at(5)).unwrap();
         fleet.apply(report(0, decided(9, Outcome::Committed)), 3, at(5)).unwrap();
         assert_eq!(verdicts(&fleet), [(5, Verdict::Failure, "code: words".into())]);
-        // The disk was lost: it is to be tried again, and nobody knows what becomes of it.
+        // After the disk is lost, the assignment is retried and its outcome is unknown.
         let again = NodeReport { incarnation: "0100".into(), ..report(0, What::Leaving) };
         fleet.apply(again, 4, at(5)).unwrap();
         assert_eq!(verdicts(&fleet), []);
@@ -575,7 +578,7 @@ mod tests {
         }
         let sum = |fleet: &Fleet| fleet.nodes.values().map(Seen::bytes).sum::<usize>();
         assert_eq!(fleet.bytes, sum(&fleet));
-        // Full: nobody new, and those who are there without what is not needed.
+        // At the memory limit, new gateways are rejected and known ones are stored without optional details.
         fleet.bytes = BYTES_MAX;
         assert_eq!(fleet.apply(ghost(1_000, 1), 1_000, at(0)), Err(Dropped::Full));
         fleet.apply(ghost(1, 2), 1_000, at(0)).unwrap();
@@ -593,7 +596,7 @@ mod tests {
         assert_eq!(fleet.bytes, 0);
     }
 
-    /// The first that a process hears when it starts may be others.
+    /// After a restart, reports from unassigned gateways may arrive first.
     #[test]
     fn a_gateway_with_an_assignment_is_heard_however_many_others_there_are() {
         let mut fleet = Fleet { bytes: BYTES_MAX, ..Fleet::default() };
@@ -612,7 +615,7 @@ mod tests {
         let (mut fleet, node) = (Fleet::default(), NodeId::from("press-7"));
         let mut tell = |what: What| fleet.apply(report(5, what), 1, at(5)).unwrap();
         tell(model(1, 4, 1, ModelOutcome::Active));
-        // That of the document is decided as well, and says nothing of its models.
+        // The decision on the document does not affect the verdicts on its models.
         tell(decided(5, Outcome::Committed));
         tell(model(3, 5, 2, ModelOutcome::Fetched));
         tell(model(2, 5, 1, ModelOutcome::Active));
@@ -623,7 +626,7 @@ mod tests {
         assert_eq!(said(&fleet), [(5, 1, Some(Mode::Active), Verdict::Success)]);
         let mut tell = |what: What| fleet.apply(report(5, what), 1, at(5)).unwrap();
         tell(model(4, 5, 2, ModelOutcome::Shadowing));
-        // Told again, and late.
+        // Duplicate and late reports.
         tell(model(3, 5, 2, ModelOutcome::Fetched));
         tell(model(1, 4, 1, ModelOutcome::Reverted));
         let shadow = (5, 2, Some(Mode::Shadow), Verdict::Success);

@@ -1,4 +1,4 @@
-//! What gateways measure of the model that a roll-out has given them, and what its gates say of that. [pure]
+//! Evaluates a model rollout's gates against the measurements that gateways report. [pure]
 
 use std::collections::BTreeMap;
 
@@ -7,23 +7,24 @@ use crate::rollout::{Gates, Judged, Measured, ModelSaid, NodeId, NodeReport, Rol
 use tidegate_fleet::artefact::{Mode, ModelAssigned};
 use tidegate_fleet::report::Scores;
 
-/// By gateway: what waited in its outbox when it began to use what it was given. In the lead's memory: another lead begins anew,
-/// and then the growth is less than it was.
+/// Tracks each gateway's outbox backlog from when it started using the new model.
+///
+/// This lives only in the leader's memory. A new leader takes a new baseline, and so underestimates the backlog growth.
 #[derive(Debug, Default)]
 pub struct Gated(BTreeMap<NodeId, Watched>);
 
 #[derive(Clone, Copy, Debug)]
 struct Watched {
     number: u64,
-    /// When it was present last before, by its report.
+    /// Time of the gateway's last presence report before monitoring started.
     before_ms: u64,
-    /// What waited then; `None`: it has not been present since.
+    /// Backlog in the first presence report since then, in bytes. `None` until that report arrives.
     backlog: Option<u64>,
 }
 
 impl Gated {
-    /// What a gateway says of its models as the gates of its roll-out let it count: no success before they are passed, and a
-    /// failure when one falls.
+    /// Filters a gateway's model verdict through its rollout's gates. A success is withheld until all gates pass, and
+    /// becomes a failure if one fails.
     pub fn counted(&mut self, rollouts: &Rollouts, seen: &Seen, said: NodeReport) -> Option<NodeReport> {
         let Some((model, gates)) = rollouts.gates_of(&said.node) else {
             self.0.remove(&said.node);
@@ -63,7 +64,7 @@ impl Gated {
     }
 }
 
-/// What a gateway has measured of this version in its role.
+/// Returns a gateway's measurements for the assigned model version in its assigned mode.
 pub fn measured(seen: &Seen, model: &ModelAssigned) -> Measured {
     let of = seen.models.iter().find(|present| present.name == model.name);
     let Some(Scores { active, shadow, compared, disagreed }) = of.and_then(|present| present.scores) else {
@@ -91,7 +92,7 @@ mod tests {
     use tidegate_fleet::artefact::model::Name;
     use tidegate_fleet::report::{self, Lane, ModelOutcome, ModelPresent, Run, Running};
 
-    /// A roll-out of version 7 with these gates, and a gateway that has it with the number that is given.
+    /// Starts a rollout of version 7 with `gates` to one gateway, and returns it with the gateway's assignment number.
     fn begun(gates: Gates) -> (Rollouts, u64) {
         let mut rollouts = Rollouts::default();
         let (id, node) = (RolloutId::from("r"), NodeId::from("press-7"));
@@ -170,7 +171,7 @@ mod tests {
         present(&mut fleet, 5, 0, run(7, 20, 3));
         let why = "alarms: 15 % of 20 events, the gate is 10 %".to_owned();
         assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Failure, why)]);
-        // What is said of another number, and a failure, counts as it is.
+        // Failures and reports for another assignment number bypass the gates.
         say(&mut fleet, 6, told(number + 1, ModelOutcome::Active));
         assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Success, String::new())]);
         say(&mut fleet, 7, told(number + 2, ModelOutcome::Reverted));
@@ -187,7 +188,7 @@ mod tests {
         present(&mut fleet, 3, 5_000, Run::default());
         assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Success, String::new())]);
         present(&mut fleet, 4, 5_101, Run::default());
-        let why = "backlog: it has grown by 101 bytes, the gate is 100".to_owned();
+        let why = "backlog: grew by 101 bytes, the gate is 100".to_owned();
         assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Failure, why)]);
     }
 }

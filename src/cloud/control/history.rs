@@ -1,4 +1,5 @@
-//! Who changed what and when, for operators: the newest lines of the log, and the newest assignments of every node. [pure]
+//! Keeps the newest rollout log events and each node's newest assignments, so that operators can see who changed what
+//! and when. [pure]
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,81 +8,74 @@ use super::super::rollout::{
 };
 use tidegate_fleet::artefact::ModelAssigned;
 
-/// Lines that are remembered; the log itself has all of them.
+/// Maximum number of history entries in memory. The rollout log has all of them.
 pub const LINES_MAX: usize = 10_000;
 
-/// Assignments of a node that are remembered.
+/// Maximum number of assignments remembered per node.
 pub const CHANGES_MAX: usize = 8;
 
-/// Nodes of an event that are kept by name; a filter by node finds no others in it.
+/// Maximum number of node names stored per entry. Filtering by node does not find the others.
 const NAMED_MAX: usize = 20;
 
-/// One line: an order or a decision.
+/// An operator's change or a controller's decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// Its place in the log.
+    /// Index of the event in the rollout log.
     pub index: u64,
-    /// When.
     pub at_ms: UnixMs,
-    /// Who.
     pub by: String,
-    /// What was done, in one word.
+    /// The event kind, as one word.
     pub what: &'static str,
-    /// The roll-out.
     pub rollout: Option<RolloutId>,
-    /// The document.
+    /// Hash of the document that the event concerns.
     pub target: Option<Digest>,
-    /// The wave, from 0.
+    /// Zero-based index of the wave.
     pub wave: Option<usize>,
-    /// Why.
     pub reason: String,
-    /// How many nodes it names.
+    /// Number of nodes that the event names.
     pub nodes: usize,
-    /// The first of them.
+    /// The first [`NAMED_MAX`] of the event's nodes.
     pub named: Vec<NodeId>,
-    /// Why it changed nothing, if it did not.
+    /// The reason why the event had no effect, if it was rejected.
     pub void: Option<String>,
 }
 
-/// One assignment of a node.
+/// A current or past assignment of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Its number.
     pub number: u64,
-    /// When it was made.
     pub at_ms: UnixMs,
-    /// What it brings.
+    /// Hash of the assigned document, or `None` for the local configuration.
     pub target: Option<Digest>,
-    /// The roll-out that made it, or took it back.
+    /// The rollout that made or reverted the assignment.
     pub rollout: Option<RolloutId>,
-    /// What became of it, why, and when that was known.
+    /// The node's verdict, its reason, and the time at which it was logged.
     pub outcome: Option<(Verdict, String, UnixMs)>,
-    /// Its roll-out was aborted: it is nothing to go back to, however it went here.
+    /// Whether the rollout was aborted. If so, this is no rollback target, even if it succeeded on this node.
     pub taken_back: bool,
 }
 
-/// See the module.
+/// Recent rollout log events and each node's recent assignments.
 #[derive(Debug, Default)]
 pub struct History {
     lines: VecDeque<Line>,
     nodes: BTreeMap<NodeId, Changes>,
 }
 
-/// Assignments of one node.
 #[derive(Debug, Default)]
 struct Changes {
-    /// The oldest first.
+    /// The node's recent assignments, oldest first.
     known: VecDeque<Change>,
-    /// A document that it had before is forgotten.
+    /// Whether one of the node's earlier documents has been dropped from the list.
     is_cut: bool,
 }
 
 impl History {
-    /// Takes an event that `rollouts` has just applied, with what that came to.
+    /// Records an event that `rollouts` has just applied, together with its result.
     pub fn apply(&mut self, event: &Event, result: &Result<Vec<NodeId>, Void>, rollouts: &Rollouts) {
         match (&event.what, result) {
             (What::Reported { reports }, Ok(_)) => {
-                // What is said of its models does not decide a document.
+                // Verdicts on models do not decide the outcome of a document.
                 for report in reports.iter().filter(|report| report.model.is_none()) {
                     let change = self
                         .nodes
@@ -96,7 +90,7 @@ impl History {
             }
             (What::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| _ = self.nodes.remove(node)),
             (What::Aborted { rollout, .. }, Ok(changed)) => {
-                // With a model that is taken back the document stays.
+                // Aborting a model rollout leaves the document in place.
                 let is_document = rollouts.created(rollout).is_some_and(|created| created.model.is_none());
                 for node in changed {
                     if is_document {
@@ -126,7 +120,8 @@ impl History {
         given.for_each(|change| change.taken_back = true);
     }
 
-    /// Newest first, those that name `node` or belong to a roll-out that gave it something.
+    /// Returns the entries, newest first. With `node`, returns only those that name it or belong to one of its
+    /// rollouts.
     pub fn lines(&self, node: Option<&NodeId>) -> impl Iterator<Item = &Line> {
         let rollouts: Vec<&RolloutId> = match node.and_then(|node| self.nodes.get(node)) {
             Some(changes) => changes.known.iter().filter_map(|change| change.rollout.as_ref()).collect(),
@@ -139,32 +134,34 @@ impl History {
         })
     }
 
-    /// Whether older lines than these are in the log alone.
+    /// Returns whether older entries exist only in the rollout log.
     pub fn is_cut(&self) -> bool {
         self.lines.len() >= LINES_MAX
     }
 
-    /// The assignments of a node, newest first.
+    /// Returns a node's assignments, newest first.
     pub fn changes(&self, node: &NodeId) -> impl Iterator<Item = &Change> {
         self.nodes.get(node).into_iter().flat_map(|changes| changes.known.iter().rev())
     }
 
-    /// What the node ran with success before what it is to run now; the outer `None`: nothing is remembered of that.
+    /// Returns the last document that the node ran successfully before its current one. `Some(None)` is the local
+    /// configuration, and `None` means unknown.
     pub fn previous(&self, node: &NodeId) -> Option<Option<Digest>> {
         let mut changes = self.changes(node);
         let now = changes.next()?.target;
         if let Some(before) = changes.filter(|change| change.is_good()).find(|change| change.target != now) {
             return Some(before.target);
         }
-        // Before its first assignment the node ran its own file; unless that is what it runs, or more is forgotten.
+        // Before its first assignment the node ran its local configuration. That does not help if it runs it now, or if
+        // the list is truncated.
         let all = self.nodes.get(node).is_some_and(|changes| !changes.is_cut);
         (all && now.is_some()).then_some(None)
     }
 }
 
 impl Changes {
-    /// A node gets another assignment with every model, and the document that it has once more: what it ran before is not
-    /// forgotten for these.
+    /// Appends an assignment. When full, drops a repeated document first, so that model assignments, which repeat the
+    /// document, do not push out rollback targets.
     fn push(&mut self, change: Change) {
         if self.known.len() >= CHANGES_MAX {
             let is_known_twice = |(at, old): &(usize, &Change)| {
@@ -180,7 +177,7 @@ impl Changes {
 }
 
 impl Change {
-    /// Whether it is something to go back to.
+    /// Returns whether this assignment is a valid rollback target.
     fn is_good(&self) -> bool {
         !self.taken_back && matches!(self.outcome, Some((Verdict::Success, ..)))
     }
@@ -255,7 +252,7 @@ impl Line {
     }
 }
 
-/// Which version of a model, as what, and why.
+/// Formats a model assignment as name, version, mode and reason.
 fn brought(model: &ModelAssigned, reason: &str) -> String {
     let colon = if reason.is_empty() { "" } else { ": " };
     format!("{} version {} {}{colon}{reason}", model.name, model.version, model.mode.text())
@@ -290,7 +287,7 @@ mod tests {
             result.unwrap();
         }
 
-        /// The gateway says that it runs what it is to run.
+        /// Reports success for the gateway's current assignment.
         fn runs(&mut self) {
             let number = self.rollouts.assignment(&press()).unwrap().number;
             let (verdict, reason) = (Verdict::Success, String::new());
@@ -316,7 +313,7 @@ mod tests {
         log.order(What::Started { rollout: id.clone() });
         log.runs();
         assert_eq!(log.history.previous(&press()), Some(document(2)));
-        // It was well here, and not on others.
+        // The document succeeded on this gateway but failed on others.
         log.order(What::Aborted { rollout: id, reason: String::new() });
         log.runs();
         assert_eq!(log.history.previous(&press()), Some(document(1)));

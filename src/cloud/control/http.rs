@@ -1,7 +1,7 @@
-//! The part of the interface for operators that is about gateways and their configuration.
+//! Serves the API routes for gateways and their configuration.
 //!
-//! An answer to an order tells what it came to in the log. 202: it is stored, and was not read back yet; 409: it does not fit
-//! what is; 422: it can never be taken, as it is. An order can be given again: what is so already stays so.
+//! The response to a change reports its result in the rollout log. 202 means stored but not yet read back, 409 a
+//! conflict with the current state, and 422 an invalid request. Changes are idempotent and safe to retry.
 
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -18,7 +18,6 @@ use crate::api::{Asked, nothing_there};
 use tidegate_fleet::artefact::Digest;
 
 impl Control {
-    /// Answers one request.
     pub(crate) async fn answer(&self, asked: &Asked<'_>, body: &[u8]) -> Result<Response, Problem> {
         match asked.method {
             "GET" => self.get(asked).await,
@@ -35,7 +34,7 @@ impl Control {
             }
             ["nodes", node] => {
                 self.expect(REPORTS)?;
-                let view = self.node(node).ok_or_else(|| unknown(format!("the gateway {node:?} was never heard")))?;
+                let view = self.node(node).ok_or_else(|| unknown(format!("the gateway {node:?} has never reported")))?;
                 Ok(json(StatusCode::OK, &view))
             }
             ["documents"] => {
@@ -54,7 +53,7 @@ impl Control {
             ["rollouts", id] => {
                 self.expect(LOG)?;
                 let view =
-                    self.rollout(id, usize::MAX).ok_or_else(|| unknown(format!("there is no roll-out {id:?}")))?;
+                    self.rollout(id, usize::MAX).ok_or_else(|| unknown(format!("there is no rollout {id:?}")))?;
                 Ok(json(StatusCode::OK, &view))
             }
             ["history"] => {
@@ -87,7 +86,7 @@ impl Control {
                 let order: Order = read(body)?;
                 let (is_new, warnings) = Box::pin(self.create(&order, by)).await.map_err(problem)?;
                 let answer = json!({ "rollout": self.rollout(&order.id, usize::MAX), "warnings": warnings });
-                Ok(done(status(is_new), &answer, format!("roll-out {}", order.id)))
+                Ok(done(status(is_new), &answer, format!("rollout {}", order.id)))
             }
             ("POST", ["rollouts", id, action]) => {
                 let act: Act = if body.is_empty() { Act::default() } else { read(body)? };
@@ -100,7 +99,7 @@ impl Control {
                 Ok(done(
                     StatusCode::OK,
                     &json!({ "log": index }),
-                    format!("numbers of assignments go on above {index}"),
+                    format!("assignment numbers continue above {index}"),
                 ))
             }
             ("POST", ["nodes", node, "devices", device, "commands"]) => {
@@ -122,12 +121,12 @@ impl Control {
         }
     }
 
-    /// What a half-read topic says would be wrong.
+    /// Fails with 503 until the given topic has been read to its end, because a partial state would be wrong.
     fn expect(&self, which: usize) -> Result<(), Problem> {
         match self.topic_state(which) {
             TopicState::Read => Ok(()),
             TopicState::Reading => {
-                let text = "this process has just started and is still reading; try again in a moment";
+                let text = "this process has just started and is still reading its control topics; try again in a moment";
                 Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text))
             }
             TopicState::Problem(why) => Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)),
@@ -135,31 +134,30 @@ impl Control {
     }
 }
 
-/// A name that a gateway can have.
+/// Returns `node`, or fails with 404 if it is not a valid gateway name.
 fn named(node: &str) -> Result<&str, Problem> {
-    let none = || unknown(format!("no gateway is called {node:?}"));
+    let none = || unknown(format!("there is no gateway named {node:?}"));
     Some(node).filter(|node| is_node(node)).ok_or_else(none)
 }
 
-/// Which gateways a query asks for.
+/// Builds the node filter from the query parameters.
 fn wanted(query: &Query) -> Result<Wanted, Problem> {
     let own = |name| query.get(name).map(str::to_owned);
     let which = |text: &str| {
         Which::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
             let all = Which::ALL.map(|(name, _)| name).join(", ");
-            Problem::new(StatusCode::BAD_REQUEST, format!("there is no state {text:?}; there are {all}"))
+            Problem::new(StatusCode::BAD_REQUEST, format!("unknown state {text:?}; the states are {all}"))
         })
     };
     let state = query.get("state").map(which).transpose()?;
     Ok(Wanted { group: own("group"), name: query.get("name").map(str::to_lowercase), state })
 }
 
-/// The answer when there is no such thing.
 pub(crate) fn unknown(text: String) -> Problem {
     Problem::new(StatusCode::NOT_FOUND, text)
 }
 
-/// The answer to an order that is not carried out.
+/// Maps the error of an operator request to a problem document.
 pub(crate) fn problem(error: OrderError) -> Problem {
     let status = match &error {
         OrderError::Refused(_) => StatusCode::UNPROCESSABLE_ENTITY,
@@ -171,13 +169,13 @@ pub(crate) fn problem(error: OrderError) -> Problem {
     Problem::new(status, error.to_string())
 }
 
-/// The order in a body.
+/// Parses a JSON request body, or fails with 400.
 pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     serde_json::from_slice(body)
-        .map_err(|e| Problem::new(StatusCode::BAD_REQUEST, format!("the order cannot be read: {e}")))
+        .map_err(|e| Problem::new(StatusCode::BAD_REQUEST, format!("invalid request body: {e}")))
 }
 
 fn sha256(text: &str) -> Result<Digest, Problem> {
-    let wrong = || Problem::new(StatusCode::BAD_REQUEST, format!("{text:?} is no SHA-256: 64 hexadecimal digits"));
+    let wrong = || Problem::new(StatusCode::BAD_REQUEST, format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"));
     Digest::parse(text).ok_or_else(wrong)
 }

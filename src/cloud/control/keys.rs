@@ -1,8 +1,8 @@
-//! Whose reports count: each gateway's key, the first that spoke under its name. [pure]
+//! Pins each gateway's report key on first use, and rejects reports signed with another key. [pure]
 //!
-//! Pins lie in a topic of their own, `rollouts/keys`, which only the cloud's processes write: whoever has read as far has
-//! the same. The first pin of a gateway counts until it is released by an operator; two processes that pin at the same
-//! time so agree.
+//! Pins are stored in the topic `rollouts/keys`, which only cloud processes write, so all readers at the same position
+//! agree. A gateway's first pin holds until an operator releases it. This also resolves two processes pinning at the
+//! same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,56 +12,57 @@ use super::reports::Dropped;
 use crate::rollout::{self, NodeId};
 use tidegate_fleet::artefact::{KeyId, PublicKey};
 
-/// Gateways whose keys are remembered: as many as roll-outs can name. Some 150 bytes each.
+/// Maximum number of pinned keys, about 150 bytes each. Equal to the number of nodes that rollouts can address.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
-/// Pins of one message: some 130 bytes each.
+/// Maximum number of pins in one message, about 130 bytes each.
 pub const BATCH_MAX: usize = 1_000;
 
-/// One message of the topic.
+/// A message in the keys topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Event {
-    /// These speak with these keys from now on; whoever has one keeps it.
+    /// Pins a key for each of these nodes, unless the node already has one.
     Pinned {
-        /// When, in milliseconds since 1970.
+        /// Time of the event, in Unix milliseconds.
         at_ms: u64,
-        /// At most [`BATCH_MAX`].
+        /// At most [`BATCH_MAX`] nodes with their keys.
         nodes: Vec<(NodeId, PublicKey)>,
     },
-    /// The next key that speaks for these is theirs.
+    /// Removes the pins of these nodes, so that the next key each one uses is pinned.
     Released {
-        /// When, in milliseconds since 1970.
+        /// Time of the event, in Unix milliseconds.
         at_ms: u64,
-        /// Who said so.
+        /// Name of the operator who released the pins.
         by: String,
-        /// At most [`BATCH_MAX`].
+        /// At most [`BATCH_MAX`] nodes.
         nodes: Vec<NodeId>,
     },
 }
 
-/// Somebody else who speaks for a gateway: its disk was replaced, or somebody pretends.
+/// Reports that use a gateway's name with a different key, after a disk replacement or from an impostor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stranger {
-    /// The key of the last one.
+    /// The key of the latest conflicting report.
     pub key: PublicKey,
-    /// Reports since the pin.
+    /// Number of conflicting reports since the key was pinned.
     pub reports: u64,
-    /// When the last one was heard, in milliseconds since 1970.
+    /// Time of the latest conflicting report, in Unix milliseconds.
     pub heard_ms: u64,
 }
 
-/// See the module.
+/// The pinned report key of each gateway.
 #[derive(Debug, Default)]
 pub struct Keys {
     pinned: BTreeMap<NodeId, PublicKey>,
-    /// The first that was heard of those that have no pin yet.
+    /// The first key seen for each node whose pin is not in the topic yet.
     first: BTreeMap<NodeId, PublicKey>,
     strangers: BTreeMap<NodeId, Stranger>,
 }
 
 impl Keys {
-    /// Takes the next message of the topic; gives the nodes of whom another key was believed until now.
+    /// Applies the next message of the topic. Returns the nodes whose provisionally accepted key differs from the
+    /// pinned one.
     pub fn apply(&mut self, event: Event) -> BTreeSet<NodeId> {
         let mut wrong = BTreeSet::new();
         match event {
@@ -85,7 +86,8 @@ impl Keys {
         wrong
     }
 
-    /// Whether `key` speaks for `node`. Its signature must have been verified, or is to be.
+    /// Checks that `key` is the key of `node`, and adopts it if the node has none. The caller must verify the
+    /// signature.
     pub fn expect(&mut self, node: &NodeId, key: &PublicKey, heard_ms: u64) -> Result<(), Dropped> {
         match self.of(node) {
             Some(known) if known == key => Ok(()),
@@ -103,22 +105,21 @@ impl Keys {
         }
     }
 
-    /// The key that speaks for `node`.
+    /// Returns the pinned or provisionally accepted key of `node`.
     pub fn of(&self, node: &NodeId) -> Option<&PublicKey> {
         self.pinned.get(node).or_else(|| self.first.get(node))
     }
 
-    /// Its id, for people.
+    /// Returns the ID of the node's key, for display.
     pub fn id_of(&self, node: &NodeId) -> Option<KeyId> {
         self.of(node).map(PublicKey::id)
     }
 
-    /// Who else has spoken for `node`.
     pub fn stranger(&self, node: &NodeId) -> Option<&Stranger> {
         self.strangers.get(node)
     }
 
-    /// The next pins to write.
+    /// Returns the next batch of pins to write to the topic.
     pub fn to_pin(&self) -> Vec<(NodeId, PublicKey)> {
         if self.pinned.len() >= NODES_MAX {
             return Vec::new();
@@ -126,7 +127,7 @@ impl Keys {
         self.first.iter().take(BATCH_MAX).map(|(node, key)| (node.clone(), key.clone())).collect()
     }
 
-    /// Forgets those of a node without a pin, which nobody hears any more.
+    /// Forgets the provisional key of a node that has gone silent. A pinned key stays.
     pub fn forget(&mut self, node: &NodeId) {
         self.first.remove(node);
     }
@@ -149,7 +150,7 @@ mod tests {
         assert_eq!(keys.expect(&node, &key(2), 2), stranger);
         assert_eq!(keys.to_pin(), [(node.clone(), key(1))]);
         let pin = |n| Event::Pinned { at_ms: 1, nodes: vec![(node.clone(), key(n))] };
-        // Another process was first, and heard another one first.
+        // Another process saw a different key and pinned it first.
         assert_eq!(keys.apply(pin(2)), BTreeSet::from([node.clone()]));
         assert!(keys.apply(pin(1)).is_empty() && keys.to_pin().is_empty());
         assert_eq!(keys.expect(&node, &key(2), 3), Ok(()));

@@ -1,41 +1,41 @@
-//! Inboxes that could not be written: each waits by itself and holds nobody else up. [pure]
+//! Schedules retries of failed inbox writes. Each inbox backs off independently and does not block the others. [pure]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::rollout::{self, NodeId};
 
-/// The first wait.
+/// Initial delay before a failed inbox write is retried.
 pub const WAIT_MIN: Duration = Duration::from_secs(3);
 
-/// The longest wait of an inbox that fails by its own fault: who has mended it should not have to wait longer.
+/// Maximum retry delay for an error specific to one inbox. This is the longest that an operator waits after fixing it.
 pub const WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// The longest while its broker cannot be reached: all of them come back together, and a fleet that asks more often
-/// keeps a processor busy.
+/// Maximum retry delay while the broker is unreachable. All inboxes recover together, and retrying a whole fleet more
+/// often would keep a CPU core busy.
 pub const WAIT_MAX_LINK: Duration = Duration::from_secs(30);
 
-/// As many as can have an assignment.
+/// Maximum number of queued inboxes, equal to the number of nodes that can have an assignment.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
 #[derive(Clone, Copy, Debug)]
 struct Wait {
-    /// The next wait, if it fails once more.
+    /// The delay after the next failure.
     next: Duration,
-    /// `None`: it is being tried.
+    /// Time of the next attempt, or `None` while an attempt is in flight.
     due: Option<Instant>,
 }
 
-/// See the module.
+/// Inboxes whose write failed, each with its own exponential backoff.
 #[derive(Debug, Default)]
 pub struct Later {
     nodes: BTreeMap<NodeId, Wait>,
-    /// Those that wait, by their time.
+    /// The waiting inboxes, ordered by retry time.
     queue: BTreeSet<(Instant, NodeId)>,
 }
 
 impl Later {
-    /// It failed; `alone`: by its own fault.
+    /// Schedules a retry for `node`. `alone` means that the error is specific to this inbox, not to its broker.
     pub fn failed(&mut self, node: NodeId, alone: bool, now: Instant) {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
             return;
@@ -50,19 +50,19 @@ impl Later {
         self.queue.insert((due, node));
     }
 
-    /// It is written.
+    /// Removes `node` after its inbox was written successfully.
     pub fn done(&mut self, node: &NodeId) {
         if let Some(due) = self.nodes.remove(node).and_then(|wait| wait.due) {
             self.queue.remove(&(due, node.clone()));
         }
     }
 
-    /// Whether its turn comes by itself.
+    /// Returns whether a retry is scheduled for `node`.
     pub fn holds(&self, node: &NodeId) -> bool {
         self.nodes.get(node).is_some_and(|wait| wait.due.is_some())
     }
 
-    /// One whose wait is over; it is being tried from now on.
+    /// Returns the next node whose delay has expired, and marks its retry as in flight.
     pub fn due(&mut self, now: Instant) -> Option<NodeId> {
         self.queue.first().filter(|(due, _)| *due <= now)?;
         let (_, node) = self.queue.pop_first()?;
@@ -72,17 +72,15 @@ impl Later {
         Some(node)
     }
 
-    /// How many are being tried again.
+    /// Returns the number of retries in flight.
     pub fn tried(&self) -> usize {
         self.nodes.len() - self.queue.len()
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Forgets all.
     pub fn clear(&mut self) {
         (self.nodes, self.queue) = Default::default();
     }

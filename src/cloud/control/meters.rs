@@ -1,4 +1,4 @@
-//! Metrics of configuration push.
+//! Defines the Prometheus metrics of the control plane.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -25,21 +25,21 @@ struct Outcome {
 }
 
 tidegate_common::metrics! {
-    /// Metrics of configuration push. Clones share their values.
+    /// Metrics of gateways, assignments and rollouts. Clones share their values.
     pub struct Meters {
-        gateways: Family<Presence, Gauge> = "cloud_gateways", "Gateways that are known, by whether they are heard",
+        gateways: Family<Presence, Gauge> = "cloud_gateways", "Known gateways, by whether they are online (present) or offline (away)",
             family(["present", "away"].map(|state| Presence { state }));
         assignments: Family<Outcome, Counter> = "cloud_assignments",
-            "Assignments put into inboxes, by what became of it",
+            "Attempts to write an assignment to an inbox, by result",
             family(["sent", "failed"].map(|result| Outcome { result }));
-        pub waiting: Gauge = "cloud_inboxes_waiting", "Inboxes that failed and are tried again";
-        dropped: Family<Reason, Counter> = "cloud_reports_dropped", "Reports of gateways that do not count, by reason",
+        pub waiting: Gauge = "cloud_inboxes_waiting", "Inboxes whose write failed and will be retried";
+        dropped: Family<Reason, Counter> = "cloud_reports_dropped", "Gateway reports that were rejected, by reason",
             family(Dropped::CODES.map(|reason| Reason { reason }));
-        active: Gauge = "cloud_rollouts_active", "Roll-outs that are not over";
-        paused: Gauge = "cloud_rollouts_paused", "Of these, those that are paused";
+        active: Gauge = "cloud_rollouts_active", "Rollouts that have not finished";
+        paused: Gauge = "cloud_rollouts_paused", "Active rollouts that are paused";
         aborted_s: Gauge = "cloud_rollout_aborted_timestamp_seconds",
-            "When the cloud last aborted a roll-out because of failures, since 1970; 0: it never did";
-        pub lead: Gauge = "cloud_lead", "1 while this process carries roll-outs out";
+            "Unix time at which the cloud last aborted a rollout because of failures, or 0 if it never did";
+        pub lead: Gauge = "cloud_leader", "1 while this process is the rollout leader";
     }
 }
 
@@ -55,7 +55,7 @@ impl Meters {
         self.assignments.get_or_create(&Outcome { result: if is_sent { "sent" } else { "failed" } }).inc();
     }
 
-    /// Takes over what is known of roll-outs.
+    /// Updates the rollout gauges from `state`.
     pub fn rollouts(&self, state: &State) {
         let (mut active, mut paused) = (0, 0);
         for progress in state.rollouts.ids().filter_map(|id| state.rollouts.progress(id)) {
@@ -67,7 +67,7 @@ impl Meters {
         self.aborted_s.set(i64::try_from(state.aborted_ms / 1000).unwrap_or(i64::MAX));
     }
 
-    /// A report does not count.
+    /// Counts a rejected gateway report.
     pub fn dropped(&self, reason: &'static str) {
         self.dropped.get_or_create(&Reason { reason }).inc();
     }

@@ -1,20 +1,21 @@
-//! Configuration push, the cloud's half: what is known, orders, and the one process that carries them out.
+//! The cloud side of the control plane. Tracks fleet state, accepts operator requests, and runs rollouts in one leader
+//! process.
 //!
 //! ```text
-//!  operators ─ http ─► orders ─► writer ─► rollouts/config ──────► reader ─► state (Rollouts, History)
-//!                         └────► writer ─► rollouts/documents ───► reader ─► state (Documents)       ▲ every process
-//!  the leader: gateways' keys ─► writer ─► rollouts/keys ─────────► reader ─► state (Keys)            │ has all of it
-//!                                          reports/nodes ────────► reader ─► state (Fleet)           ▼
+//!  operators ─ http ─► requests ─► writer ─► rollouts/config ────► reader ─► state (Rollouts, History)
+//!                          └─────► writer ─► rollouts/documents ─► reader ─► state (Documents)     ▲ every process
+//!  leader: gateway keys ─────────► writer ─► rollouts/keys ──────► reader ─► state (Keys)          │ has all state
+//!                                            reports/nodes ──────► reader ─► state (Fleet)         ▼
 //!                                                                              │
-//!  rollouts/lead ─► lead ─► controller: decides, appends, reads it back ◄──────┤
-//!                           └► sender: signs assignments ─► control/inbox-… ◄──┘
+//!  rollouts/lead ─► leader ─► controller: decides, appends, reads back ◄───────┤
+//!                             └► sender: signs assignments ─► control/inbox-… ◄┘
 //! ```
-//! The log is the only state, and its order decides (`cloud::rollout`): whatever a process does because of an event it does
-//! after it has read that event back. A process may die at any point; the next one reads the log and goes on. Nothing here
-//! is on an event's way: without the control topics the cloud stores and shows events as before.
+//! The rollout log is the only state, and its order is authoritative (`cloud::rollout`). A process acts on an event
+//! only after reading it back. A process may crash at any point, and the next one resumes from the log. The control
+//! plane is not on the data path: without its topics, the cloud still stores and streams events.
 //!
-//! All processes of a tenant must work with the same cluster: a log that is written in two clusters and replicated has
-//! two orders.
+//! All processes of a tenant must use the same Pulsar cluster. A log that is written in two clusters and replicated has
+//! two different orders.
 
 mod commands;
 mod controller;
@@ -63,47 +64,43 @@ use tidegate_fleet::artefact::keys::SECRET_KEY_FILE_BYTES_MAX;
 use tidegate_fleet::artefact::{KeyError, SecretKey, Trust};
 use tidegate_pulsar::names;
 
-/// Time for a message to be read back after it was stored. A reader that has just lost its connection needs seconds.
+/// Time limit for reading a message back after writing it. A reader that has just lost its connection needs several
+/// seconds.
 const READ_BACK_MAX: Duration = Duration::from_secs(20);
 
-/// Turns of commands: one that is not answered holds up one gateway in so many.
+/// Number of locks that serialize device commands. Gateways are hashed onto them, so a stuck write blocks only 1 in 64
+/// gateways.
 const TURNS: usize = 64;
 
-/// One line in the log for each reason why reports do not count, in this time.
+/// Minimum interval between log lines about reports that were rejected for the same reason.
 const DROPPED_LINE_EVERY: Duration = Duration::from_secs(60);
 
-/// How often the metrics that are counted from the state are brought up to date.
+/// Interval between updates of the gauges that are computed from the state.
 const METERS_EVERY: Duration = Duration::from_secs(5);
 
-/// Message property: names a message, so that who wrote it knows it when it is read.
+/// Message property with a random ID, by which the writer recognizes its message when reading it back.
 const ID: &str = "tg_id";
 
-/// Message property: who stored a document.
+/// Message property with the name of the operator who made the change.
 const BY: &str = "tg_by";
 
-/// Why this process cannot take part.
+/// An error that prevents the control plane from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The secret key cannot be used.
-    #[error("control.controller_key {}: {why}", path.display())]
+    #[error("cannot use control.controller_key {}: {why}", path.display())]
     Key {
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         why: String,
     },
-    /// The policy cannot be used: nothing would pass it.
-    #[error("control.policy {0}")]
+    #[error("cannot use control.policy {0}")]
     Policy(String),
-    /// A public key or id cannot be read.
-    #[error("[control]: {0}")]
+    #[error("invalid key in [control]: {0}")]
     Keys(#[from] KeyError),
-    /// The service URL cannot be read.
-    #[error("[pulsar] service: {0}")]
+    #[error("invalid pulsar.service: {0}")]
     Service(#[from] TopicError),
 }
 
-/// What all parts share. Cheap to clone.
+/// Handle to the control plane's shared state. Cheap to clone.
 #[derive(Clone)]
 pub struct Control(Arc<Inner>);
 
@@ -112,82 +109,80 @@ struct Inner {
     tenant: String,
     cluster: Cluster,
     clock: Clock,
-    /// Told from others in the log; another one for every start.
+    /// Random name that identifies this process in the rollout log. Changes with every start.
     name: String,
     key: Option<SecretKey>,
     meters: Meters,
     state: Mutex<Shared>,
-    /// Who is told what gateways have lost.
+    /// Lane monitors that receive the gateways' loss reports.
     lanes: Arc<[LaneBoard]>,
     log: Writer,
     documents: Writer,
     keys: Writer,
-    /// Writes inboxes, and commands for devices.
+    /// Writes assignments to inboxes, and device commands to command topics.
     inboxes: Inboxes,
-    /// One command at a time for a gateway; gateways share turns.
+    /// Locks that allow one command at a time per gateway. Several gateways share each lock.
     turns: [tokio::sync::Mutex<()>; TURNS],
 }
 
 struct Shared {
     state: State,
     topics: [Topic; 4],
-    /// Who waits for what to be read back.
+    /// Callers waiting for their message to be read back, by message ID.
     waiting: HashMap<String, oneshot::Sender<Applied>>,
     stored: HashMap<String, oneshot::Sender<Result<(), String>>>,
     leads: bool,
     reign: Option<Reign>,
     lead_problem: Option<String>,
-    /// When a line was written about reports that do not count.
+    /// When each report rejection reason was last logged.
     dropped_told: HashMap<&'static str, Instant>,
 }
 
-/// What this process' lead stands on.
+/// This process's current term as leader.
 struct Reign {
-    /// The broker's word.
+    /// Leadership as granted by the broker.
     held: Held,
-    /// The log's.
+    /// The term number claimed in the rollout log.
     epoch: u64,
     name: String,
 }
 
-/// How far a topic was read.
+/// Read progress of one control topic.
 #[derive(Clone, Debug, Default)]
 struct Topic {
-    /// To its end, once.
+    /// Whether the topic has been read to its end at least once.
     is_read: bool,
-    /// To its end, and its reader has not lost it since.
+    /// Whether the reader is caught up and has not been disconnected since.
     is_current: bool,
-    /// When it was read to its end for the first time. All that has come since is known once it is current.
+    /// When the reader first caught up. While `is_current` holds, every message since then has been read.
     since: Option<Instant>,
     problem: Option<String>,
 }
 
-/// Whether what a topic holds is known.
+/// Whether a control topic has been loaded.
 enum TopicState {
     Read,
     Reading,
     Problem(String),
 }
 
-/// The topics' places in [`Shared::topics`].
+/// Indices into [`SharedState::topics`].
 const LOG: usize = 0;
 const DOCUMENTS: usize = 1;
 const REPORTS: usize = 2;
 const KEYS: usize = 3;
 
-/// Why an event is not known to count.
+/// The reason why an event is not known to have taken effect.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AppendError {
-    /// Pulsar.
     #[error(transparent)]
     Write(#[from] NotWritten),
-    /// It was stored and did not come back in time.
-    #[error("it is stored, and was not read back within {} s: it counts; look again later", READ_BACK_MAX.as_secs())]
+    #[error("the change is stored and will take effect, but was not read back within {} s; check its result later", READ_BACK_MAX.as_secs())]
     NotReadBack,
 }
 
 impl Control {
-    /// Begins to read, and to lead when it is this process' turn; until `tasks` stops.
+    /// Starts reading the control topics and competing for leadership, until `tasks` stops.
     pub fn start(
         tasks: &Tasks,
         config: &CloudConfig,
@@ -198,9 +193,9 @@ impl Control {
         let control = &config.control;
         let key = control.controller_key.as_ref().map(secret_key).transpose()?;
         let trust = Trust::new(&Downlink {
-            roots: control.roots.clone(),
-            artefact_keys: control.artefact_keys.clone(),
-            // Only to say what is wrong with a document that it signed.
+            root_keys: control.root_keys.clone(),
+            artifact_keys: control.artifact_keys.clone(),
+            // Listed only to give a precise error for a document that was signed with the controller key.
             controller_keys: key.iter().map(|key| key.public().to_string()).collect(),
             revoked: control.revoked.clone(),
             ..Downlink::default()
@@ -276,7 +271,7 @@ impl Control {
         tasks.spawn_contained("control keys reader", keys);
         tasks.spawn_contained("control log reader", log);
         tasks.spawn_contained("control documents reader", documents);
-        // What reports say is compared with the log, and who says it with the keys.
+        // Reports are checked against the log and the pinned keys, so read those first.
         let stop = tasks.stopping().clone();
         tasks.spawn_contained("control reports reader", async move {
             let both = async { tokio::join!(log_is_read.cancelled(), keys_are_read.cancelled()) };
@@ -286,7 +281,7 @@ impl Control {
         });
     }
 
-    /// Brings the metrics up to date that are counted from the state.
+    /// Periodically forgets silent nodes and updates the gauges that are computed from the state.
     async fn measure(self, stop: CancellationToken) {
         let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         let meters = &self.0.meters;
@@ -296,7 +291,7 @@ impl Control {
                 let mut shared = self.lock();
                 let forgotten = shared.state.forget_silent(now);
                 if forgotten > 0 {
-                    tracing::info!(forgotten, "gateways that were never assigned anything were not heard for long");
+                    tracing::info!(forgotten, "removed gateways without an assignment from the fleet list after a long time offline");
                 }
                 meters.rollouts(&shared.state);
                 let fleet = &shared.state.fleet;
@@ -309,10 +304,10 @@ impl Control {
         }
     }
 
-    /// Without a key there is nothing that this process could send.
+    /// Joins the leader election, unless this process has no controller key to sign assignments with.
     fn lead(&self, tasks: &Tasks) {
         if self.0.key.is_none() {
-            tracing::info!("control.controller_key is not set: this process shows roll-outs and sends nothing");
+            tracing::info!("control.controller_key is not set; this process shows rollouts but cannot send assignments");
             return;
         }
         let (held, holds) = watch::channel::<Option<Held>>(None);
@@ -321,11 +316,11 @@ impl Control {
         let waits = move |why: Option<String>| this.lock().lead_problem = why;
         let this = self.clone();
         let has = move |h| {
-            // What kept it from the lead is over.
+            // Winning the election clears any earlier election problem.
             this.lock().lead_problem = None;
             drop(held.send_replace(Some(h)));
         };
-        tasks.spawn_contained("control lead", lead.run(stop, has, waits));
+        tasks.spawn_contained("control leader election", lead.run(stop, has, waits));
         tasks.spawn_contained("controller", controller::run(self.clone(), holds.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control pins", pins::run(self.clone(), tasks.stopping().clone()));
         tasks.spawn_contained(
@@ -338,7 +333,6 @@ impl Control {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks at what is known.
     fn with<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.lock().state)
     }
@@ -351,7 +345,7 @@ impl Control {
         }
     }
 
-    /// Whose documents, keyrings and models count, the newest keyring included; the error is a part of a sentence.
+    /// Returns the trusted keys, with the newest keyring applied. The error is a sentence fragment without a subject.
     pub(crate) fn trust(&self) -> Result<Trust, String> {
         match self.topic_state(DOCUMENTS) {
             TopicState::Read => Ok(self.with(|state| state.documents.trust().clone())),
@@ -380,8 +374,8 @@ impl Control {
         let was_read = std::mem::replace(topic, now).is_read;
         if is_headless && !was_read {
             tracing::warn!(
-                "the log of roll-outs does not begin with its beginning: a version before this one began it, or its beginning was \
-                 trimmed; it counts as it is, and gateways whose numbers are above it are told of (tidegate nodes)"
+                "the rollout log lacks its first event, because it was trimmed or started by an older Tidegate; \
+                 using it as it is (`tidegate nodes` shows gateways whose assignment numbers are ahead of it)"
             );
         }
     }
@@ -389,9 +383,9 @@ impl Control {
     fn problem(&self, which: usize, why: String) {
         self.topic(which, |topic| {
             topic.is_current = false;
-            // One line for each new reason: it is tried again every few seconds.
+            // Log each distinct reason once, because the reader retries every few seconds.
             if topic.problem.as_ref() != Some(&why) {
-                tracing::warn!(reason = why, "cannot read a control topic; trying again");
+                tracing::warn!(reason = why, "cannot read a control topic; retrying");
                 topic.problem = Some(why);
             }
         });
@@ -405,11 +399,11 @@ impl Control {
         if shared.state.blind != blind {
             tracing::error!(
                 index = applied.index,
-                "the log of roll-outs has an event of a later version: this process does not lead any more; update it"
+                "the rollout log has an event from a newer Tidegate, so this process cannot be the leader; upgrade it"
             );
         }
         if !shared.leads {
-            // Whoever begins to lead sends what is outstanding.
+            // A new leader sends all outstanding assignments anyway.
             shared.state.to_send.clear();
         }
         if let Some(waiting) = entry.property(ID).and_then(|id| shared.waiting.remove(id)) {
@@ -427,7 +421,7 @@ impl Control {
             shared.state.trim_documents();
         }
         if let Err(refusal) = &stored {
-            tracing::warn!(reason = %refusal, "a stored document or keyring is passed over");
+            tracing::warn!(reason = %refusal, "skipping an invalid document or keyring in the documents topic");
         }
         if !shared.leads {
             shared.state.to_send.clear();
@@ -441,7 +435,7 @@ impl Control {
         let mut shared = self.lock();
         shared.topics[KEYS].problem = None;
         if let Err(reason) = shared.state.key(entry.payload.as_deref()) {
-            tracing::warn!(%reason, "a message among the keys is passed over");
+            tracing::warn!(%reason, "skipping an unreadable message in the keys topic");
         }
     }
 
@@ -449,10 +443,10 @@ impl Control {
         let mut shared = self.lock();
         shared.topics[REPORTS].problem = None;
         let now = self.now_ms();
-        // What lies there from before was heard when its sender says so; no clock of a gateway may reach into the future.
+        // For backlog reports use the sender's timestamp, capped at now in case the gateway's clock runs ahead.
         let heard_ms = if shared.topics[REPORTS].is_current { now } else { entry.published_ms.min(now) };
         if let Err(dropped) = shared.state.report(entry.key.as_deref(), entry.payload.as_deref(), heard_ms) {
-            // What lay there before this start was counted when it came.
+            // Reports from before this process started were counted when they arrived.
             if shared.topics[REPORTS].is_read {
                 self.0.meters.dropped(dropped.code());
             }
@@ -466,15 +460,15 @@ impl Control {
         }
     }
 
-    /// Appends an event and waits until it is read back: what it came to.
+    /// Appends an event to the rollout log, waits until it is read back, and returns its result.
     async fn append(&self, by: Author, what: What) -> Result<Applied, AppendError> {
         self.append_at(self.now_ms(), by, what).await
     }
 
-    /// The first event of all begins the log.
+    /// Appends an event with timestamp `at_ms`. If the log is empty, writes its start event first.
     async fn append_at(&self, at_ms: u64, by: Author, what: What) -> Result<Applied, AppendError> {
         if self.with(|state| state.rollouts.index()) == 0 {
-            // Of two processes that do so one does; for the other it is void.
+            // If two processes race here, the second start event is rejected.
             self.append_one(at_ms, by.clone(), What::Begun { id: random::hex16() }).await?;
         }
         self.append_one(at_ms, by, what).await
@@ -484,14 +478,14 @@ impl Control {
         let event = Event { at_ms, by, what };
         let (ticket, (told, tells)) = (Ticket::new(self), oneshot::channel());
         self.lock().waiting.insert(ticket.id.clone(), told);
-        // Strings, numbers and lists: cannot fail.
+        // Serializing strings, numbers and lists cannot fail.
         let payload = serde_json::to_vec(&event).unwrap_or_default();
         let message =
             Outgoing { key: "event".to_owned(), properties: vec![(ID, ticket.id.clone())], payload: payload.into() };
         let written = self.0.log.write(message).await;
         match &written {
             Err(e @ NotWritten::No { .. }) => Err(e.clone().into()),
-            // Stored or not: if it is, it will be read.
+            // Even if the write's outcome is unknown, a stored event will be read back.
             _ => match tokio::time::timeout(READ_BACK_MAX, tells).await {
                 Ok(Ok(applied)) => Ok(applied),
                 _ => Err(written.err().map_or(AppendError::NotReadBack, AppendError::from)),
@@ -521,12 +515,12 @@ impl Shared {
         let told = self.dropped_told.get(dropped.code());
         if told.is_none_or(|told| now.duration_since(*told) >= DROPPED_LINE_EVERY) {
             self.dropped_told.insert(dropped.code(), now);
-            tracing::warn!(node = key, reason = %dropped, "a report does not count; others like it are only counted");
+            tracing::warn!(node = key, reason = %dropped, "rejected a gateway report; further ones with this reason are only counted");
         }
     }
 }
 
-/// The right to be told when a message is read back; given up when whoever waits does not wait any more.
+/// A registration for being notified when a message is read back. Unregisters on drop.
 struct Ticket<'c> {
     control: &'c Control,
     id: String,
@@ -546,7 +540,7 @@ impl Drop for Ticket<'_> {
     }
 }
 
-/// Why a document is not known to be stored.
+/// The reason why a document is not known to be stored.
 #[derive(Debug, Clone, thiserror::Error)]
 enum StoreError {
     #[error(transparent)]

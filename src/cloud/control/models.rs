@@ -1,4 +1,4 @@
-//! Which gateways have which version of a model: assigned outside of roll-outs, at once, or by a roll-out.
+//! Assigns model versions to gateways, either immediately or through a rollout.
 
 use std::collections::BTreeSet;
 
@@ -11,41 +11,37 @@ use crate::rollout::{Audience, BATCH_MAX, NodeId, Plan, What};
 use tidegate_fleet::artefact::{Mode, ModelAssigned};
 use tidegate_fleet::report::ModelOutcome;
 
-/// Gateways that are named in the words about those that were passed over, or never heard.
+/// Maximum number of gateway names listed in a warning about skipped or unknown gateways.
 const PASSED_SHOWN: usize = 5;
 
-/// `POST /v1/models/{name}/assign`.
+/// Request body of `POST /v1/models/{name}/assign`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AssignOrder {
-    /// A version of the catalogue; with `off` it may be left out.
+    /// A version from the catalog. Optional if `mode` is `off`.
     #[serde(default)]
     pub version: Option<u64>,
-    /// `active`, `shadow` or `off`.
     #[serde(default = "active")]
     pub mode: Mode,
-    /// Nodes by name.
     #[serde(default)]
     pub nodes: Vec<String>,
-    /// The nodes of these groups that are known now.
+    /// Selects the currently known nodes of these groups.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// Every node that is known now.
+    /// Selects all currently known nodes.
     #[serde(default)]
     pub all: bool,
-    /// Why.
     #[serde(default)]
     pub reason: String,
 }
 
-/// `POST /v1/models/{name}/rollouts`: like that of a document, see [`Order`].
+/// Request body of `POST /v1/models/{name}/rollouts`. See [`RolloutRequest`] for the shared fields.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RolloutOrder {
-    /// A version of the catalogue; with `off` it may be left out.
+    /// A version from the catalog. Optional if `mode` is `off`.
     #[serde(default)]
     pub version: Option<u64>,
-    /// `active`, `shadow` or `off`.
     #[serde(default = "active")]
     pub mode: Mode,
     pub id: String,
@@ -68,7 +64,7 @@ pub struct RolloutOrder {
 }
 
 impl RolloutOrder {
-    /// As an order for this version.
+    /// Converts this into a rollout request for `model`.
     pub fn of(self, model: ModelAssigned) -> Order {
         let Self { id, nodes, groups, all, plan, reason, start, rollback, skip_busy, .. } = self;
         let (document, model) = (None, Some(model));
@@ -80,27 +76,26 @@ fn active() -> Mode {
     Mode::Active
 }
 
-/// What an assignment came to.
+/// The result of assigning a model version directly.
 #[derive(Debug)]
 pub struct Given {
-    /// Gateways that have it assigned now.
+    /// Gateways to which the version is now assigned.
     pub nodes: Vec<NodeId>,
-    /// What should be known about it.
     pub warnings: Vec<String>,
 }
 
 impl Control {
-    /// Assigns a version to nodes that are in no roll-out; those that are in one are passed over. Nodes that are to have it
-    /// already do not get it anew, unless it has failed there.
+    /// Assigns a model version directly, skipping nodes that are in an active rollout. A node that already has the
+    /// assignment gets it again only if it failed there.
     pub(crate) async fn assign_model(
         &self,
         model: ModelAssigned,
         order: &AssignOrder,
         by: &str,
     ) -> Result<Given, OrderError> {
-        self.expect_read(LOG, "the log of roll-outs")?;
+        self.expect_read(LOG, "the rollout log")?;
         if !order.groups.is_empty() || order.all {
-            self.expect_read(REPORTS, "what gateways report")?;
+            self.expect_read(REPORTS, "the reports topic")?;
         }
         let meant = self.meant(order)?;
         let is_free = |node: &NodeId| self.with(|state| state.rollouts.rollout_of(node).is_none());
@@ -114,15 +109,15 @@ impl Control {
             what.check().map_err(|e| OrderError::Refused(e.to_string()))?;
             self.order(by, what).await?.map_err(void_error)?;
         }
-        // What counts is what the log made of it: a roll-out may have come between.
+        // Check the result in the log, because a rollout may have claimed a node in the meantime.
         let (given, passed): (Vec<NodeId>, Vec<NodeId>) = free.into_iter().partition(has);
         let passed: Vec<NodeId> = busy.into_iter().chain(passed).collect();
         let mut warnings = Vec::new();
         if !passed.is_empty() {
             let shown: Vec<&str> = passed.iter().take(PASSED_SHOWN).map(NodeId::as_str).collect();
             warnings.push(format!(
-                "{} were passed over, because they are in roll-outs that are not over or have as many models as there may be: \
-                 {}{}; give it to them afterwards",
+                "skipped {} gateways that are in active rollouts or have reached their model limit: {}{}; assign the \
+                 model to them later",
                 passed.len(),
                 shown.join(", "),
                 if passed.len() > PASSED_SHOWN { ", …" } else { "" }
@@ -136,7 +131,8 @@ impl Control {
         Ok(Given { nodes, warnings })
     }
 
-    /// Whoever names a gateway wrongly gets no error: it may turn up yet.
+    /// Returns a warning that lists gateways that have never reported. This is not an error, because they may connect
+    /// later.
     fn never_heard(&self, nodes: &[NodeId]) -> Option<String> {
         let unknown: Vec<&str> = self.with(|state| {
             let unknown = nodes.iter().filter(|node| state.fleet.get(node).is_none());
@@ -146,22 +142,22 @@ impl Control {
         let more = if unknown.len() > PASSED_SHOWN { ", …" } else { "" };
         (!unknown.is_empty()).then(|| {
             format!(
-                "{} of them were never heard of: {shown}{more}; they get it when they turn up, if that is their name \
-                 (\"tidegate nodes\" lists those that were)",
+                "{} of the gateways have never reported: {shown}{more}; they get the model when they connect, so \
+                 check their names (\"tidegate nodes\" lists the known ones)",
                 unknown.len()
             )
         })
     }
 
-    /// The nodes that an order is for; at least one.
+    /// Resolves the nodes that a request selects. Fails if there are none.
     fn meant(&self, order: &AssignOrder) -> Result<BTreeSet<NodeId>, OrderError> {
         if order.nodes.len() > NAMED_MAX {
-            let text = format!("{} nodes are named; an order has at most {NAMED_MAX}", order.nodes.len());
+            let text = format!("the request names {} nodes, the limit is {NAMED_MAX}", order.nodes.len());
             return Err(OrderError::Refused(text));
         }
         if let Some(name) = order.nodes.iter().find(|name| !is_node(name)) {
             let shown: String = name.chars().take(64).collect();
-            let text = format!("{shown:?} is no name of a gateway: 1 to 64 letters, digits, - and _");
+            let text = format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _");
             return Err(OrderError::Refused(text));
         }
         let audience = Audience { all: order.all, groups: order.groups.clone() };
@@ -171,26 +167,27 @@ impl Control {
             members.map(|(node, _)| node.clone()).chain(named).collect()
         });
         if meant.is_empty() {
-            let text = "it is for nobody: name nodes, groups that gateways were heard of, or all (\"tidegate nodes\" lists them)";
+            let text = "the request selects no gateway; specify nodes, groups with known gateways, or all (\"tidegate \
+                 nodes\" lists them)";
             return Err(OrderError::Refused(text.to_owned()));
         }
         Ok(meant)
     }
 }
 
-/// Whether the node is to have exactly this already.
+/// Returns whether exactly this version and mode is already assigned to the node.
 fn has(state: &State, node: &NodeId, model: &ModelAssigned) -> bool {
     let models = state.rollouts.assignment(node).map(|assigned| assigned.models).unwrap_or_default();
     let mut of_name = models.iter().filter(|had| had.name == model.name);
     match model.mode {
-        // Nothing else of the name.
+        // No other version of this model may be assigned.
         Mode::Active | Mode::Off => of_name.clone().count() == 1 && of_name.all(|had| had == model),
         Mode::Shadow => of_name.any(|had| had == model),
     }
 }
 
-/// Whether the node has said that it has not taken it, or has gone back from it. When somebody on the site went back, it says only
-/// which version it uses now.
+/// Returns whether the node rejected or reverted this version. After a manual rollback on site, the node reports only
+/// which version it now uses.
 fn has_failed(state: &State, node: &NodeId, model: &ModelAssigned) -> bool {
     let Some(seen) = state.fleet.get(node) else { return false };
     let uses_other = || seen.models.iter().any(|uses| uses.name == model.name && uses.version != Some(model.version));

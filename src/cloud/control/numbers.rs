@@ -1,8 +1,9 @@
-//! Numbers that gateways have taken, beside those that the log of roll-outs gives: who is ahead refuses what is assigned to it
-//! as older. [pure]
+//! Detects gateways whose accepted assignment number is ahead of the rollout log. Such a gateway rejects new
+//! assignments as outdated. [pure]
 //!
-//! A gateway is ahead when the log was lost, trimmed or begun anew, when it comes from another cloud, or when somebody had a
-//! controller key. Reports can be forged, so nothing is raised because of one: an operator is told, and decides.
+//! This happens when the log was lost, trimmed or recreated, when the gateway comes from another cloud, or when a
+//! controller key was stolen. Reports can be forged, so numbers are never raised automatically. The operator is warned
+//! and decides.
 
 use serde::Serialize;
 
@@ -10,39 +11,39 @@ use super::state::{State, artefact};
 use crate::rollout::{NodeId, RAISED_MAX};
 use tidegate_fleet::number::Number;
 
-/// A report may be read some moments before the event that it speaks of: two topics, two connections.
+/// Grace period before a reported number counts as a conflict. Reports and log events use separate topics and
+/// connections, so a report may be read before its event.
 const SETTLED_MS: u64 = 3_000;
 
-/// How a gateway is ahead of this cloud.
+/// The way in which a gateway's assignment number is ahead of this cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Ahead {
-    /// Of the log: raising the numbers helps.
+    /// Ahead of the rollout log. Raising the numbers fixes it.
     Log,
-    /// Of every log: no event has such a number, so only a higher epoch helps.
+    /// Higher than any log can issue. Only a higher keyring epoch fixes it.
     AnyLog,
-    /// Of the newest keyring here.
+    /// From a higher epoch than this cloud's newest keyring.
     Keyring,
 }
 
-/// All that are ahead in the same way.
+/// Summary of all gateways with the same kind of number conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Group {
-    /// How.
     pub how: Ahead,
-    /// How many gateways.
+    /// Number of affected gateways.
     pub nodes: usize,
-    /// The highest number that one of them took.
+    /// The highest assignment number that any of them accepted.
     pub highest: Number,
-    /// That one.
+    /// The gateway that accepted `highest`.
     pub node: NodeId,
 }
 
 impl State {
-    /// How this gateway is ahead, and the number that it took.
+    /// Returns the gateway's number conflict, if any, and the number that it accepted.
     pub fn ahead(&self, node: &NodeId, now_ms: u64) -> Option<(Ahead, Number)> {
         let seen = self.fleet.get(node)?;
-        // Versions before this one tell what they run or decided only, which is not above what they took.
+        // Older gateways report only what they run or decided on, which is a lower bound for what they accepted.
         let (taken, since) = seen.accepted.unwrap_or_else(|| (seen.number(), seen.heard_ms));
         let (epoch, index) = (self.documents.trust().epoch(), self.rollouts.index());
         if taken.epoch < epoch || now_ms.saturating_sub(since) < SETTLED_MS {
@@ -62,12 +63,12 @@ impl State {
         (taken.n > index || refuses()).then_some((how, taken))
     }
 
-    /// All that are ahead, by how.
+    /// Returns the number conflicts of the whole fleet, grouped by kind.
     pub fn all_ahead(&self, now_ms: u64) -> Vec<Group> {
         self.groups(self.fleet.after(None).map(|(node, _)| node), now_ms)
     }
 
-    /// How these are ahead, for operators.
+    /// Returns one operator message for each kind of number conflict among `nodes`.
     pub fn explain_all<'n>(&self, nodes: impl Iterator<Item = &'n NodeId>, now_ms: u64) -> Vec<String> {
         self.groups(nodes, now_ms).iter().map(|group| self.explain(group)).collect()
     }
@@ -90,30 +91,32 @@ impl State {
         groups
     }
 
-    /// For operators: what is so, and the way out.
+    /// Describes a number conflict and its remedy for the operator.
     pub fn explain(&self, group: &Group) -> String {
         let Group { how, nodes, highest, node } = group;
         let (epoch, index) = (self.documents.trust().epoch(), self.rollouts.index());
         let who = match nodes {
-            1 => format!("gateway {node} says that it has"),
-            more => format!("{more} gateways, such as {node}, say that they have"),
+            1 => format!("gateway {node} reports having"),
+            more => format!("{more} gateways, such as {node}, report having"),
         };
         match how {
             Ahead::Log => format!(
-                "{who} taken assignments up to {highest}, and the log of roll-outs is at {index}: what is assigned below that is \
-                 refused as older. The log was lost, trimmed or begun anew, or they come from another cloud; if you know that \
-                 to be so: tidegate rollout raise --to {}",
+                "{who} accepted assignments up to {highest}, but the rollout log is at {index}, so lower numbers are \
+                 rejected as outdated. The log was lost, trimmed or recreated, or the gateways come from another \
+                 cloud; if so, run: tidegate rollout raise-numbers --to {}",
                 highest.n
             ),
             Ahead::AnyLog => format!(
-                "{who} taken assignment {highest}, which no log gets to: the report is forged, or somebody has had a controller \
-                 key. Raising numbers does not help. Look at the gateway's status page; if it is so, make a new controller key, and \
-                 a keyring that revokes the old one: tidegate config keyring --epoch {} (--help tells how)",
+                "{who} accepted assignment {highest}, which no rollout log can reach. Either the report is forged or \
+                 a controller key was stolen, and raising numbers does not help; if the gateway's status page shows \
+                 that number, create a new controller key and a keyring that revokes the old one: tidegate config \
+                 keyring --epoch {} (see --help)",
                 epoch.saturating_add(1)
             ),
             Ahead::Keyring => format!(
-                "{who} taken assignment {highest}, and the newest keyring here is of epoch {epoch}: what it assigns is refused. \
-                 Give this cloud the newest keyring (tidegate config keyring --push), of epoch {} or a higher one",
+                "{who} accepted assignment {highest}, but this cloud's newest keyring has epoch {epoch}, so its \
+                 assignments are rejected; push a keyring with epoch {} or higher to this cloud (tidegate config \
+                 keyring --push)",
                 highest.epoch
             ),
         }
@@ -135,7 +138,7 @@ mod tests {
     impl Site {
         fn new() -> Self {
             let root = SecretKey::from_seed(&[9; 32]).unwrap();
-            let own = Downlink { roots: vec![root.public().to_string()], ..Downlink::default() };
+            let own = Downlink { root_keys: vec![root.public().to_string()], ..Downlink::default() };
             Self(State::new(Trust::new(&own).unwrap()))
         }
 
@@ -186,7 +189,7 @@ mod tests {
         );
         assert_eq!(site.found(), [(Ahead::Log, 2, 7, "b".to_owned())]);
         let text = site.0.explain(&site.0.all_ahead(SETTLED_MS)[0]);
-        assert!(text.contains("2 gateways, such as b") && text.contains("tidegate rollout raise --to 7"), "{text}");
+        assert!(text.contains("2 gateways, such as b") && text.contains("tidegate rollout raise-numbers --to 7"), "{text}");
         site.event(What::Raised { index: 7 });
         assert_eq!(site.found(), []);
 
@@ -199,7 +202,7 @@ mod tests {
         site.event(What::Raised { index: 7 });
         assert_eq!(site.found(), []);
 
-        // It has taken the very number, for something else.
+        // The gateway already accepted the same number for a different assignment.
         let mut site = Site::new();
         site.event(What::Assigned { nodes: vec![node("b")], target: Some(Digest([7; 32])) });
         site.says("b", r#""accepted":{"number":1},"#, 1);
@@ -207,15 +210,15 @@ mod tests {
         site.event(What::Raised { index: 1 });
         assert_eq!(site.found(), []);
 
-        // What no log gets to is not suggested.
+        // No raise is suggested for a number that the log can never reach.
         site.says("d", r#""accepted":{"number":9007199254740991},"#, 0);
         assert_eq!(site.found(), [(Ahead::AnyLog, 1, 9_007_199_254_740_991, "d".to_owned())]);
         let text = site.0.explain(&site.0.all_ahead(SETTLED_MS)[0]);
-        assert!(text.contains("--epoch 1") && !text.contains("rollout raise"), "{text}");
+        assert!(text.contains("--epoch 1") && !text.contains("rollout raise-numbers"), "{text}");
         site.keyring(1, 1);
         assert_eq!(site.found(), []);
 
-        // The other way round: the documents were lost, and the keyring with them.
+        // The reverse case: the documents were lost, along with the keyring.
         site.says("e", r#""accepted":{"epoch":2,"number":1},"#, 0);
         assert_eq!(site.found(), [(Ahead::Keyring, 1, 1, "e".to_owned())]);
         site.keyring(2, 2);

@@ -1,4 +1,5 @@
-//! Orders of operators: checked, written, read back. Each may be given again: what is so already stays so.
+//! Validates operator requests, writes them to the control topics, and waits to read them back. All requests are
+//! idempotent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,33 +17,33 @@ use tidegate_config::overlay::{Overlaid, Pushed, check_alone};
 use tidegate_fleet::artefact::counter::judge_document;
 use tidegate_fleet::artefact::{Digest, Envelope, ModelAssigned, Refusal};
 
-/// Most nodes that one order names: as many as a roll-out has.
+/// Maximum number of nodes named in one request, equal to the maximum size of a rollout.
 pub const NAMED_MAX: usize = crate::rollout::MEMBERS_MAX;
 
-/// Gateways that are named in the words about those that are in other roll-outs.
+/// Maximum number of gateway names listed in a message about gateways in other rollouts.
 const BUSY_SHOWN: usize = 5;
 
-/// How long something that is not known yet is waited for: another process has stored it, and this one reads it within
-/// milliseconds unless it has just lost its connection.
+/// Poll interval while waiting for a change that another process has just stored. It normally arrives within
+/// milliseconds, unless this process has lost its connection.
 const COMES_EVERY: Duration = Duration::from_millis(100);
 const COMES_TRIES: u32 = 30;
 
-/// Why an order is not carried out.
+/// The reason why an operator request did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum OrderError {
-    /// It can never be, as it is.
+    /// The request is invalid, and retrying it unchanged cannot succeed (HTTP 422).
     #[error("{0}")]
     Refused(String),
-    /// There is no such thing.
+    /// The request refers to something that does not exist (HTTP 404).
     #[error("{0}")]
     Unknown(String),
-    /// It does not fit what is.
+    /// The request conflicts with the current state (HTTP 409).
     #[error("{0}")]
     Conflict(String),
-    /// Not now.
+    /// The request cannot be handled right now (HTTP 503).
     #[error("{0}")]
     Unavailable(String),
-    /// It is stored, and what it came to is not known yet.
+    /// The request is stored, but its result is not known yet (HTTP 202).
     #[error("{0}")]
     Later(String),
 }
@@ -56,63 +57,58 @@ impl From<AppendError> for OrderError {
     }
 }
 
-/// What was stored.
+/// The result of uploading a document.
 #[derive(Debug)]
 pub struct Uploaded {
-    /// Names it.
+    /// SHA-256 of the document's text, which identifies it.
     pub sha256: Digest,
-    /// As its `[document]` says.
+    /// The version from the `[document]` section.
     pub version: u64,
-    /// It was stored before, with the same signatures.
+    /// Whether the document was already stored with the same signatures.
     pub was_there: bool,
-    /// What should be known.
     pub warnings: Vec<String>,
 }
 
-/// A keyring that was stored.
+/// The result of uploading a keyring.
 #[derive(Debug)]
 pub struct Ring {
-    /// Its version.
     pub version: u64,
-    /// It was stored before.
     pub was_there: bool,
-    /// What should be known.
     pub warnings: Vec<String>,
 }
 
-/// `POST /v1/rollouts`.
+/// Request body of `POST /v1/rollouts`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Order {
-    /// The roll-out's name; the same again is the same order.
+    /// Name of the rollout, which also serves as the idempotency key.
     pub id: String,
-    /// SHA-256 of the document; null: the gateways' own files alone.
+    /// SHA-256 of the document, or null to return gateways to their local configuration.
     pub document: Option<Digest>,
-    /// The model that it brings instead; ordered under `/v1/models`, where its versions are known.
+    /// The model to roll out instead of a document. Set only by the routes under `/v1/models`, which know the catalog.
     #[serde(skip)]
     pub model: Option<ModelAssigned>,
-    /// Nodes by name.
     #[serde(default)]
     pub nodes: Vec<String>,
-    /// The nodes of these groups, also those that turn up later.
+    /// Selects the nodes of these groups, including late joiners.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// Every node, also those that turn up later.
+    /// Selects all nodes, including late joiners.
     #[serde(default)]
     pub all: bool,
-    /// Waves and thresholds.
+    /// Wave sizes and failure thresholds.
     #[serde(default)]
     pub plan: Plan,
-    /// Why.
     #[serde(default)]
     pub reason: String,
-    /// Begin at once.
+    /// Whether to start the rollout immediately.
     #[serde(default)]
     pub start: bool,
-    /// It brings back what the nodes ran before: it has a place whatever else runs.
+    /// Whether this restores what the nodes ran before. A rollback may start even if the limit of active rollouts is
+    /// reached.
     #[serde(default)]
     pub rollback: bool,
-    /// Named nodes that are in another roll-out are passed over; without it they are a reason to refuse the order.
+    /// Whether to skip named nodes that are in another rollout, instead of rejecting the request.
     #[serde(default)]
     pub skip_busy: bool,
 }
@@ -139,39 +135,39 @@ impl Order {
     }
 }
 
-/// Whom an order is for, as far as they are known.
+/// The currently known nodes that a rollout request selects.
 struct Meant {
-    /// Those that are free, and those that it has already.
+    /// Nodes that are in no active rollout, or already in this one.
     nodes: Vec<NodeId>,
-    /// What should be known about it.
     warnings: Vec<String>,
 }
 
-/// `POST /v1/rollouts/{id}/{action}`.
+/// Request body of `POST /v1/rollouts/{id}/{action}`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Act {
-    /// Why.
     #[serde(default)]
     pub reason: String,
-    /// The wave to approve or to pass, from 0; without it the next one, or the one that has begun.
+    /// Zero-based wave to approve or promote. Defaults to the next wave for approval, and to the current one for
+    /// promotion.
     #[serde(default)]
     pub wave: Option<usize>,
-    /// With retire: for the nodes of these groups; without any, for everybody.
+    /// When closing a rollout: the groups to close it for. Empty means all nodes.
     #[serde(default)]
     pub groups: Vec<String>,
 }
 
-/// `POST /v1/log/raise`.
+/// Request body of `POST /v1/log/raise`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Raise {
-    /// Numbers go on above this; without it, above the highest that a gateway says it has taken.
+    /// New assignment numbers will be above this value. Defaults to the highest number that a gateway reports as
+    /// accepted.
     #[serde(default)]
     pub to: Option<u64>,
 }
 
-/// What can be done with a roll-out.
+/// Valid values of `{action}` in `POST /v1/rollouts/{id}/{action}`.
 pub const ACTIONS: [&str; 7] = ["start", "pause", "resume", "abort", "approve", "pass", "retire"];
 
 impl Order {
@@ -179,29 +175,29 @@ impl Order {
         let refused = |text: String| Err(OrderError::Refused(text));
         self.created().check().map_err(|e| OrderError::Refused(e.to_string()))?;
         if self.id.chars().any(|c| !(c.is_ascii_alphanumeric() || "-_.".contains(c))) {
-            return refused(format!("{:?} is no id for a roll-out: letters, digits and -_. only", self.id));
+            return refused(format!("invalid rollout ID {:?}; use only letters, digits and -_.", self.id));
         }
         if self.nodes.len() > NAMED_MAX {
-            return refused(format!("{} nodes are named; a roll-out has at most {NAMED_MAX}", self.nodes.len()));
+            return refused(format!("the request names {} nodes, the limit for a rollout is {NAMED_MAX}", self.nodes.len()));
         }
         if let Some(name) = self.nodes.iter().find(|name| !is_node(name)) {
             let shown: String = name.chars().take(64).collect();
-            return refused(format!("{shown:?} is no name of a gateway: 1 to 64 letters, digits, - and _"));
+            return refused(format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _"));
         }
         if self.nodes.is_empty() && self.groups.is_empty() && !self.all {
-            return refused("it is for nobody: name nodes, groups, or all".to_owned());
+            return refused("the request selects no gateway; specify nodes, groups, or all".to_owned());
         }
         Ok(())
     }
 }
 
 impl Control {
-    /// Stores a signed document that every gateway with the same keys would take. One that was there and is signed anew takes
-    /// the place of what was there: of a key that is revoked gateways take nothing.
+    /// Stores a signed document if a gateway with the same trusted keys would accept it. Uploading it with new
+    /// signatures replaces the stored copy, which is needed after a key is revoked.
     pub async fn upload(&self, bytes: &[u8], by: &str) -> Result<Uploaded, OrderError> {
-        self.expect_read(DOCUMENTS, "the stored documents")?;
+        self.expect_read(DOCUMENTS, "the documents topic")?;
         let envelope = Envelope::decode(bytes).map_err(|e| {
-            OrderError::Refused(format!("this is no signed document: {e}; \"tidegate config sign\" makes one"))
+            OrderError::Refused(format!("the request body is not a signed document: {e}; create one with \"tidegate config sign\""))
         })?;
         let now = Timestamp::from_unix_ms(self.0.clock.unix_ms());
         let trust = self.with(|state| state.documents.trust().clone());
@@ -216,7 +212,7 @@ impl Control {
         let mut uploaded = Uploaded { sha256: document.sha256, version: document.version, was_there, warnings };
         uploaded.warnings.extend(same_version.map(|other| {
             format!(
-                "version {} is also that of another document, {other}: name this one by its SHA-256",
+                "another document ({other}) also has version {}; refer to this one by its SHA-256",
                 document.version
             )
         }));
@@ -226,12 +222,12 @@ impl Control {
         Ok(uploaded)
     }
 
-    /// Stores a signed keyring, unless it takes away the key that this cloud signs with. What else gateways refuse because of it
-    /// is told.
+    /// Stores a signed keyring, unless it removes this cloud's controller key. Returns warnings about documents and
+    /// models that gateways would then reject.
     pub async fn upload_keyring(&self, bytes: &[u8], by: &str) -> Result<Ring, OrderError> {
-        self.expect_read(DOCUMENTS, "the stored documents")?;
+        self.expect_read(DOCUMENTS, "the documents topic")?;
         let envelope = Envelope::decode(bytes).map_err(|e| {
-            OrderError::Refused(format!("this is no signed keyring: {e}; \"tidegate config keyring\" makes one"))
+            OrderError::Refused(format!("the request body is not a signed keyring: {e}; create one with \"tidegate config keyring\""))
         })?;
         let trust = self.with(|state| state.documents.trust().clone());
         let newer = trust.with_keyring(envelope.clone()).map_err(refused)?;
@@ -244,9 +240,10 @@ impl Control {
         let own = self.0.key.as_ref().map(|key| key.public().id()).filter(|own| silences(*own, &trust, &newer));
         if let Some(own) = own.filter(|_| !was_there) {
             return Err(OrderError::Conflict(format!(
-                "it takes away {own}, the controller key of this cloud: gateways would refuse what lies in their inboxes. First a \
-                 keyring that names the new key as well, then every cloud process with the new key (control.controller_key), then \
-                 this one. Somebody has had the old key? Then this one with a higher epoch (--epoch {}), and the new key at once",
+                "the keyring removes {own}, this cloud's controller key, so gateways would reject their assignments; \
+                 first push a keyring with both keys, then switch every cloud process to the new key \
+                 (control.controller_key), then push this keyring. If the old key was stolen, push it with a higher \
+                 epoch (--epoch {}) and switch to the new key immediately",
                 trust.epoch().saturating_add(1)
             )));
         }
@@ -263,14 +260,14 @@ impl Control {
         })
     }
 
-    /// The gateway's own rules, and the policy. What should be known is given back.
+    /// Checks a document against the gateway's validation rules and the policy, and returns any warnings.
     async fn check(&self, text: String) -> Result<Vec<String>, OrderError> {
         let policy = self.0.config.policy.clone();
-        // A policy may compute for long; it must not hold up others.
+        // A policy can take long to evaluate, so keep it off the async runtime.
         let checked = tokio::task::spawn_blocking(move || {
             let read: Overlaid = check_alone(Pushed { name: "document", text: &text }).map_err(|e| e.to_string())?;
             let Some(path) = policy else { return Ok(read) };
-            let policy = read_policy(&path).map_err(|why| format!("control.policy {why}; nothing passes"))?;
+            let policy = read_policy(&path).map_err(|why| format!("control.policy {why}; all documents are rejected until it is fixed"))?;
             let reasons = policy.reasons(&read).map_err(|e| e.to_string())?;
             let denied = reasons.iter().map(|reason| format!("denied by the policy: {reason}")).collect::<Vec<_>>();
             if denied.is_empty() { Ok(read) } else { Err(denied.join("\n")) }
@@ -279,7 +276,7 @@ impl Control {
         Ok(read.warnings.iter().map(ToString::to_string).collect())
     }
 
-    /// Keys and policy may have changed since a document was stored, or drafted.
+    /// Validates a stored document again, because keys and policy may have changed since it was uploaded or drafted.
     async fn check_again(&self, sha256: Digest) -> Result<(), OrderError> {
         let envelope = self.envelope(sha256).await.map_err(OrderError::Unavailable)?;
         let trust = self.with(|state| state.documents.trust().clone());
@@ -288,9 +285,10 @@ impl Control {
         self.check(document.text).await.map(drop)
     }
 
-    /// Drafts a roll-out, enrols its nodes, and starts it if that is asked for. `true`: it is new.
+    /// Creates a draft rollout, enrolls its nodes, and starts it if requested. Returns whether it is new, and any
+    /// warnings.
     pub async fn create(&self, order: &Order, by: &str) -> Result<(bool, Vec<String>), OrderError> {
-        self.expect_read(LOG, "the log of roll-outs")?;
+        self.expect_read(LOG, "the rollout log")?;
         order.check()?;
         let id = order.id();
         let is_over = |state: &super::state::State| state.rollouts.progress(&id).is_some_and(|p| !p.stage.is_active());
@@ -300,7 +298,7 @@ impl Control {
         };
         if let Some(sha256) = order.document {
             if !self.comes(|state| state.documents.get(sha256).is_some()).await {
-                let text = format!("there is no document {sha256}; store it first (POST /v1/documents)");
+                let text = format!("there is no document {sha256}; upload it first (POST /v1/documents)");
                 return Err(OrderError::Unknown(text));
             }
             self.check_again(sha256).await?;
@@ -313,14 +311,15 @@ impl Control {
         if order.start
             && let Err(OrderError::Conflict(why) | OrderError::Refused(why)) = &begun
         {
-            // Something came between: what was not started must not lie about, and hold its gateways.
+            // The start failed because of a concurrent change. Abort the draft, so that it does not keep its gateways
+            // busy.
             let reason = super::fleet::cut(format!("not started: {why}"));
             let _ = self.order(by, What::Aborted { rollout: id, reason }).await;
         }
         begun.map(|()| (is_new, warnings))
     }
 
-    /// Enrols the nodes of a draft, or of a roll-out that runs already, and starts it if that is asked for.
+    /// Enrolls nodes in a draft or running rollout, and starts it if requested.
     async fn begin(&self, order: &Order, nodes: &[NodeId], by: &str) -> Result<(), OrderError> {
         let id = order.id();
         let is_in = |node: &NodeId| self.with(|state| state.rollouts.rollout_of(node) == Some(&id));
@@ -332,7 +331,7 @@ impl Control {
         if order.start { self.act(&order.id, "start", &Act::default(), by).await } else { Ok(()) }
     }
 
-    /// Drafts a roll-out, unless the same was done before; perhaps not to its end.
+    /// Creates a draft rollout, unless an identical earlier request already did. Returns whether it is new.
     async fn draft(&self, id: &RolloutId, order: &Order, by: &str) -> Result<bool, OrderError> {
         let is_same = self.with(|state| {
             let known = state.rollouts.created(id)?;
@@ -352,8 +351,8 @@ impl Control {
         }
     }
 
-    /// The nodes that an order is for. One that is to start is refused here, before anything of it is in the log, when it has
-    /// nobody to go to or no place.
+    /// Resolves the nodes that a request selects. A request to start fails here, before anything is logged, if it has
+    /// no nodes or too many rollouts are active.
     fn nodes_of(&self, order: &Order) -> Result<Meant, OrderError> {
         let (id, audience) = (order.id(), order.audience());
         self.with(|state| {
@@ -365,7 +364,8 @@ impl Control {
             let (busy, nodes): (Vec<NodeId>, Vec<NodeId>) = all.into_iter().partition(|node| other(node).is_some());
             let mut warnings = Vec::new();
             if unheard > 0 {
-                warnings.push(format!("{unheard} of the named gateways were never heard: a wrong name, or not installed yet"));
+                warnings.push(format!("{unheard} of the named gateways have never reported; check their names, or whether they are \
+                     installed"));
             }
             let in_words = |nodes: &[&NodeId]| {
                 let one = |node: &&NodeId| Some(format!("{node} in {}", other(node)?));
@@ -376,19 +376,20 @@ impl Control {
             let busy_named: Vec<&NodeId> = busy.iter().filter(|node| named.contains(*node)).collect();
             if !busy_named.is_empty() && !order.skip_busy {
                 return Err(OrderError::Conflict(format!(
-                    "in roll-outs that are not over: {}; abort those first (\"tidegate rollout abort\"), wait, or pass over \
-                     these gateways with --skip-busy",
+                    "some gateways are in active rollouts: {}; abort those rollouts (\"tidegate rollout abort\"), \
+                     wait for them, or skip these gateways with --skip-busy",
                     in_words(&busy_named)
                 )));
             }
             if !busy.is_empty() {
                 warnings.push(format!(
-                    "passed over, because they are in roll-outs that are not over: {}; give it to them afterwards",
+                    "skipped gateways that are in active rollouts: {}; push to them later",
                     in_words(&busy.iter().collect::<Vec<_>>())
                 ));
             }
             if order.start && nodes.is_empty() {
-                let none = "it has no gateway to go to: none of those meant was heard yet (\"tidegate nodes\" lists them)";
+                let none = "the rollout has no gateways, because none of the selected ones has reported yet; \"tidegate \
+                     nodes\" lists the known ones";
                 let why = if busy.is_empty() { none.to_owned() } else { warnings.join("\n") };
                 return Err(OrderError::Conflict(why));
             }
@@ -399,9 +400,9 @@ impl Control {
         })
     }
 
-    /// Does something with a roll-out.
+    /// Applies one of the [`ACTIONS`] to a rollout. Succeeds without a change if the action has already taken effect.
     pub async fn act(&self, id: &str, action: &str, act: &Act, by: &str) -> Result<(), OrderError> {
-        self.expect_read(LOG, "the log of roll-outs")?;
+        self.expect_read(LOG, "the rollout log")?;
         let rollout = RolloutId::from(id);
         self.comes(|state| state.rollouts.progress(&rollout).is_some()).await;
         let before = self.with(|state| state.rollouts.progress(&rollout));
@@ -427,7 +428,7 @@ impl Control {
                 (What::Retired { rollout: rollout.clone(), audience }, matches!(before.stage, Stage::Aborted { .. }))
             }
             other => {
-                let text = format!("there is no {other:?}; there are {}", ACTIONS.join(", "));
+                let text = format!("unknown action {other:?}; the actions are {}", ACTIONS.join(", "));
                 return Err(OrderError::Unknown(text));
             }
         };
@@ -437,7 +438,7 @@ impl Control {
         }
         if is_over {
             let stage = if before.stage == Stage::Completed { "completed" } else { "aborted" };
-            let text = format!("roll-out {id} is {stage}: nothing more can be done with it; make a new one");
+            let text = format!("rollout {id} is {stage} and cannot be changed; create a new one");
             return Err(OrderError::Conflict(text));
         }
         what.check().map_err(|e| OrderError::Refused(e.to_string()))?;
@@ -447,37 +448,38 @@ impl Control {
             self.check_again(artefact(document)).await?;
         }
         match self.order(by, what).await? {
-            // Somebody else did the same a moment before.
+            // A stage error means that a concurrent request did the same.
             Ok(()) | Err(Void::Stage(_)) => Ok(()),
             Err(void) => Err(void_error(void)),
         }
     }
 
-    /// Nodes are gone for good: their names are forgotten.
+    /// Removes a decommissioned node and its pinned key.
     pub async fn depart(&self, node: &str, by: &str) -> Result<(), OrderError> {
-        self.expect_read(LOG, "the log of roll-outs")?;
+        self.expect_read(LOG, "the rollout log")?;
         if !is_node(node) {
-            return Err(OrderError::Refused(format!("{node:?} is no name of a gateway")));
+            return Err(OrderError::Refused(format!("invalid gateway name {node:?}")));
         }
         let nodes = vec![NodeId::from(node)];
-        // Who comes under its name later has another key.
+        // A later gateway with the same name will have a different key.
         self.release(node, by).await?;
         self.order(by, What::Departed { nodes }).await?.map_err(void_error)
     }
 
-    /// Numbers go on above `to`, or without it above what gateways say that they took; gives where they stand then.
+    /// Raises assignment numbers above `to`, or by default above the highest that gateways report. Returns the new log
+    /// index.
     pub async fn raise(&self, to: Option<u64>, by: &str) -> Result<u64, OrderError> {
-        self.expect_read(LOG, "the log of roll-outs")?;
+        self.expect_read(LOG, "the rollout log")?;
         let to = match to {
             Some(to) => to,
             None => {
-                self.expect_read(REPORTS, "what gateways report")?;
+                self.expect_read(REPORTS, "the reports topic")?;
                 let groups = self.with(|state| state.all_ahead(self.now_ms()));
                 let above = groups.iter().find(|group| group.how == Ahead::Log).map(|group| group.highest.n);
                 above.ok_or_else(|| {
                     let others = groups.iter().map(|group| self.with(|state| state.explain(group)));
                     let nobody =
-                        "no gateway says that it has taken a number that raising would leave behind".to_owned();
+                        "no gateway reports an assignment number that raising would fix".to_owned();
                     OrderError::Conflict(std::iter::once(nobody).chain(others).collect::<Vec<_>>().join("\n"))
                 })?
             }
@@ -492,7 +494,8 @@ impl Control {
         Ok(self.append(Author::Operator { name: by.to_owned() }, what).await?.result)
     }
 
-    /// Waits a little until it is so: another process may have stored it a moment ago, for the same operator.
+    /// Waits briefly for a condition to hold, because another process may have just stored the same operator's previous
+    /// request.
     async fn comes(&self, is_so: impl Fn(&super::state::State) -> bool) -> bool {
         for _ in 0..COMES_TRIES {
             if self.with(&is_so) {
@@ -511,21 +514,21 @@ impl Control {
         }
     }
 
-    /// The document of this version.
+    /// Returns the hash of the only document with this version.
     pub fn of_version(&self, version: u64) -> Result<Digest, OrderError> {
         self.with(|state| {
             let mut found = state.documents.newest_first().filter(|known| known.version == version);
             match (found.next(), found.next()) {
                 (Some(known), None) => Ok(known.sha256),
                 (Some(_), Some(_)) => Err(OrderError::Conflict(format!(
-                    "several documents have version {version}: name one by its SHA-256"
+                    "several documents have version {version}; specify one by its SHA-256"
                 ))),
-                (None, _) => Err(OrderError::Unknown(format!("there is no document of version {version}"))),
+                (None, _) => Err(OrderError::Unknown(format!("there is no document with version {version}"))),
             }
         })
     }
 
-    /// The kind of what is stored under `sha256`, and its bytes.
+    /// Returns the encoded envelope of the document with this hash.
     pub async fn document(&self, sha256: Digest) -> Result<String, OrderError> {
         if self.with(|state| state.documents.get(sha256).is_none()) {
             return Err(OrderError::Unknown(format!("there is no document {sha256}")));
@@ -534,10 +537,10 @@ impl Control {
     }
 }
 
-/// In the words of this side: its keys are in `[control]`, as the gateways' are in `[downlink]`.
+/// Rewords a gateway's rejection for the cloud, whose keys are in `[control]` instead of `[downlink]`.
 fn refused(refusal: Refusal) -> OrderError {
     let words =
-        refusal.to_string().replace("downlink.", "control.").replace("none of this gateway's", "none of this cloud's");
+        refusal.to_string().replace("downlink.", "control.").replace("this gateway does not", "this cloud does not");
     OrderError::Refused(format!("{}: {words}", refusal.code()))
 }
 
@@ -549,7 +552,7 @@ pub(super) fn void_error(void: Void) -> OrderError {
     }
 }
 
-/// Reads the policy; the error names the file.
+/// Reads and parses the policy file. The error text starts with the file's path.
 pub(super) fn read_policy(path: &std::path::Path) -> Result<Policy, String> {
     use std::io::Read as _;
     let (mut text, name) = (String::new(), path.display().to_string());

@@ -1,4 +1,4 @@
-//! Writes down which key speaks for which gateway, so that it is so after a restart and for every process.
+//! Writes each gateway's pinned key to the keys topic, so that pins survive restarts and apply to every process.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use super::wire::{NotWritten, Outgoing};
 use super::{AppendError, BY, Control, KEYS};
 use crate::rollout::NodeId;
 
-/// How often the leader looks for gateways that spoke for the first time. What it wrote is read back long before.
+/// Interval at which the leader checks for new keys to pin. The previous batch is normally read back well within it.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The wait after something failed.
+/// Delay before a failed write of pins is retried.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Pins while this process has the lead, until `stop`.
+/// Pins new keys whenever this process is the leader, until `stop` is canceled.
 pub async fn run(control: Control, stop: CancellationToken) {
     while !stop.is_cancelled() {
         let pinned = stop.run_until_cancelled(control.pin()).await;
         let wait = match pinned {
             Some(Err(reason)) => {
-                tracing::warn!(%reason, "cannot write down the keys of gateways; trying again");
+                tracing::warn!(%reason, "cannot store the pinned keys of gateways; retrying");
                 PAUSE
             }
             _ => TICK,
@@ -32,7 +32,7 @@ pub async fn run(control: Control, stop: CancellationToken) {
 }
 
 impl Control {
-    /// Pins the next few. Twice is harmless: the first counts.
+    /// Writes the next batch of pins. Writing a pin twice is harmless, because the first one wins.
     async fn pin(&self) -> Result<(), NotWritten> {
         let nodes = {
             let shared = self.lock();
@@ -47,14 +47,15 @@ impl Control {
         self.write_key("pinned", "", &Event::Pinned { at_ms: self.now_ms(), nodes }).await
     }
 
-    /// The next key that speaks for `node` is its own. It counts when it is stored; processes read it a moment later.
+    /// Removes the pin of `node`, so that its next key is accepted. Returns once the event is stored, shortly before
+    /// processes read it.
     pub(super) async fn release(&self, node: &str, by: &str) -> Result<(), OrderError> {
         let event = Event::Released { at_ms: self.now_ms(), by: by.to_owned(), nodes: vec![NodeId::from(node)] };
         self.write_key("released", by, &event).await.map_err(|e| AppendError::from(e).into())
     }
 
     async fn write_key(&self, key: &str, by: &str, event: &Event) -> Result<(), NotWritten> {
-        // Strings, numbers and lists: cannot fail.
+        // Serializing strings, numbers and lists cannot fail.
         let payload = serde_json::to_vec(event).unwrap_or_default().into();
         self.0.keys.write(Outgoing { key: key.to_owned(), properties: vec![(BY, by.to_owned())], payload }).await
     }

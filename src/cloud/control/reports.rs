@@ -1,51 +1,45 @@
-//! Which reports count: why one does not. [pure]
+//! Defines the reasons for rejecting a gateway's report. [pure]
 
 use tidegate_fleet::artefact::KeyId;
 
-/// Why a report does not count.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Dropped {
-    /// It is no report, too large, or under the key of another node.
-    #[error("it is no report of a gateway")]
+    /// The message is malformed, too large, or published under another node's message key.
+    #[error("the message is not a valid gateway report")]
     Unreadable,
-    /// Nobody proves it.
     #[error(
-        "it is not signed: the gateway is of an earlier version, or has no room for its key; update it, or look there"
+        "the report is not signed, because the gateway is outdated or has no disk space for its key; update the \
+         gateway or check its disk"
     )]
     Unsigned,
-    /// The proof is wrong.
-    #[error("its signature is wrong: somebody pretends to be this gateway, or it was damaged on its way")]
+    #[error("the report's signature is invalid: it was forged or corrupted in transit")]
     Forged,
-    /// It is proven by another key than the gateway's.
     #[error(
-        "it is signed by key {key}, and another key speaks for this gateway: its disk was replaced, or somebody pretends to \
-         be it; if it was, \"tidegate nodes NODE --reset-key\""
+        "the report is signed by key {key}, not by this gateway's pinned key: its disk was replaced, or someone is \
+         impersonating it; after a disk replacement, run \"tidegate nodes NODE --reset-key\""
     )]
     Stranger {
-        /// Of the key.
         key: KeyId,
     },
-    /// It decides what nobody has assigned.
     #[error(
-        "it decides assignment {number}, and the log has {index} events: it is not true, or the log was begun anew, or \
-         the gateway belongs to another cloud"
+        "the report refers to assignment {number}, but the rollout log has only {index} events: the report is \
+         forged, the log was recreated, or the gateway belongs to another cloud"
     )]
     Ahead {
-        /// What it says.
+        /// The assignment number in the report.
         number: u64,
-        /// The highest that there can be.
+        /// The highest number that the log can have issued.
         index: u64,
     },
-    /// No room for another node.
-    #[error("there are too many gateways: take out those that are gone (DELETE /v1/nodes/…)")]
+    #[error("the limit on the number of gateways is reached; remove decommissioned ones (DELETE /v1/nodes/…)")]
     Full,
 }
 
 impl Dropped {
-    /// All codes, for metrics.
+    /// All values of [`Self::code`], for initializing the metric labels.
     pub const CODES: [&str; 6] = ["unreadable", "unsigned", "forged", "stranger", "ahead", "full"];
 
-    /// For machines.
+    /// Returns the machine-readable reason, used as a metric label.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Unreadable => "unreadable",

@@ -1,4 +1,4 @@
-//! Writes inboxes: for every node whose assignment is new, the full desired state, signed.
+//! Writes the full, signed desired state to the inbox of every node whose assignment has changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,25 +20,26 @@ use tidegate_fleet::artefact::message::MESSAGE_BYTES_MAX;
 use tidegate_fleet::artefact::{Assignment, Digest, DocumentRef, Envelope, Message, SecretKey};
 use tidegate_pulsar::names;
 
-/// How often it looks whether there is something to send.
+/// Interval between checks for assignments to send.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Inboxes that are written at a time: the broker's round trips overlap, and it creates so many topics in a few seconds.
+/// Maximum number of concurrent inbox writes. This overlaps round trips, and the broker can create this many topics in
+/// a few seconds.
 const WINDOW: usize = 256;
 
-/// Of these, inboxes that have failed before: they may take half a minute each to fail again.
+/// Maximum number of concurrent writes that are retries. Each can take 30 seconds to fail again.
 const RETRIES_MAX: usize = 128;
 
-/// Memory of the messages under way, in KiB.
+/// Memory budget for inbox messages in flight, in KiB.
 const ROOM_KIB: usize = 32 << 10;
 
-/// A document that could not be fetched is not asked for again for so long: all who need it learn at once.
+/// Time for which a failed document fetch is cached, so that all writes that need the document fail fast.
 const NOT_FETCHED_FOR: Duration = Duration::from_secs(3);
 
-/// The same reason is told again after this time.
+/// Minimum interval between log lines with the same failure reason.
 const LINE_EVERY: Duration = Duration::from_secs(60);
 
-/// Sends while this process has the lead, until `stop`.
+/// Writes inboxes whenever this process is the leader, until `stop` is canceled.
 pub async fn run(control: Control, inboxes: Inboxes, stop: CancellationToken) {
     let mut sender = Sender::new(control, inboxes);
     let mut flights = FuturesUnordered::new();
@@ -56,7 +57,7 @@ pub async fn run(control: Control, inboxes: Inboxes, stop: CancellationToken) {
 
 struct Sender {
     work: Work,
-    /// One message at a time for each: the last one written counts.
+    /// Nodes with a write in flight. Each has at most one, because the last message in an inbox wins.
     flying: BTreeSet<NodeId>,
     later: Later,
     told: Option<(String, Instant)>,
@@ -68,7 +69,7 @@ impl Sender {
         Self { work, flying: BTreeSet::new(), later: Later::default(), told: None }
     }
 
-    /// The next node whose inbox is to be written now. Whoever failed before comes after those who did not.
+    /// Returns the next node whose inbox should be written. New assignments come before retries.
     fn next(&mut self) -> Option<NodeId> {
         let mut shared = self.work.control.lock();
         if !shared.leads {
@@ -116,24 +117,24 @@ impl Sender {
         meters.waiting.set(i64::try_from(self.later.len()).unwrap_or(i64::MAX));
     }
 
-    /// One line for each new reason, and one a minute for one that stays.
+    /// Logs a failed write: immediately for a new reason, and once a minute for a repeated one.
     fn tell(&mut self, node: &NodeId, why: &NotSent) {
         let why = why.to_string();
         if self.told.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LINE_EVERY) {
             let (node, others) = (node.as_str(), self.later.len());
-            tracing::warn!(node, others, reason = why, "cannot write an inbox; trying again, the others go on");
+            tracing::warn!(node, others, reason = why, "cannot write to a gateway's inbox; retrying, other gateways are not affected");
             self.told = Some((why, Instant::now()));
         }
     }
 }
 
-/// What writing one inbox needs.
+/// Shared resources for writing inboxes, cloned for each write.
 #[derive(Clone)]
 struct Work {
     control: Control,
     inboxes: Inboxes,
     room: Arc<Semaphore>,
-    /// Held while a document is fetched; the last one that was not there.
+    /// Locked during a document fetch. Holds the most recent fetch failure.
     fetching: Arc<tokio::sync::Mutex<Option<(Digest, Instant, String)>>>,
 }
 
@@ -145,8 +146,8 @@ impl Work {
 
     async fn write(&self, node: &NodeId) -> Result<(), NotSent> {
         let kib = |bytes: usize| u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX);
-        let stopping = || NotSent::Link("the process stops".to_owned());
-        // As large as it can be, until its size is known.
+        let stopping = || NotSent::Link("the process is shutting down".to_owned());
+        // Reserve the maximum message size until the actual size is known.
         let mut room = self.room.clone().acquire_many_owned(kib(MESSAGE_BYTES_MAX)).await.map_err(|_| stopping())?;
         let Some((number, message)) = self.message(node).await.map_err(NotSent::Topic)? else { return Ok(()) };
         drop(room.split(kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1) as usize));
@@ -168,7 +169,7 @@ impl Work {
         self.control.message(node, document)
     }
 
-    /// The document, fetched once for all who need it.
+    /// Returns a document's envelope. Concurrent callers share one fetch.
     async fn document(&self, sha256: Digest) -> Result<Arc<Envelope>, String> {
         if let Some(Found::Here(envelope)) = self.control.with(|state| state.documents.find(sha256)) {
             return Ok(envelope);
@@ -187,8 +188,10 @@ impl Work {
 }
 
 impl Shared {
-    /// Whether this process has the lead for certain, by the broker's word and by the log's. One that was stopped for long, and
-    /// has not noticed yet, has not: what it wrote would be older than what is there, and the newest.
+    /// Returns whether both the broker and the rollout log confirm this process as leader.
+    ///
+    /// A process that was paused for long fails this check. Otherwise it could overwrite an inbox with an outdated
+    /// assignment.
     fn may_send(&self) -> bool {
         let lead = self.state.rollouts.lead();
         self.leads && self.reign.as_ref().is_some_and(|r| r.held.is_certain() && (r.epoch, &*r.name) == lead)
@@ -196,8 +199,8 @@ impl Shared {
 }
 
 impl Control {
-    /// The node's desired state as it is now, with the document that it names, and the assignment's number; `None`:
-    /// nothing is assigned to it, or something else by now.
+    /// Builds the node's inbox message and returns it with its assignment number. Returns `None` if the node has no
+    /// assignment, or no longer needs `document`.
     fn message(
         &self,
         node: &NodeId,
@@ -207,7 +210,7 @@ impl Control {
         let Some(assigned) = self.with(|state| state.rollouts.assignment(node)) else { return Ok(None) };
         let target = assigned.target.map(artefact);
         if target != document.as_ref().map(|(sha256, _)| *sha256) {
-            // It is to be sent again because of that.
+            // The assignment changed, which has already queued another write.
             return Ok(None);
         }
         let (version, keyring, epoch) = self.with(|state| {
@@ -217,13 +220,13 @@ impl Control {
         let document_ref = match (target, version) {
             (Some(sha256), Some(version)) => Some(DocumentRef { sha256, version }),
             (None, _) => None,
-            (Some(sha256), None) => return Err(format!("document {sha256} is not known")),
+            (Some(sha256), None) => return Err(format!("unknown document {sha256}")),
         };
         let assignment = sign(node, &assigned, (epoch, document_ref), key);
         let message = Message { keyring, assignment, document: document.map(|(_, d)| (*d).clone()) }.encode();
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(format!(
-                "the message for {node} has {} bytes, at most {MESSAGE_BYTES_MAX} are taken",
+                "the inbox message for {node} has {} bytes, the limit is {MESSAGE_BYTES_MAX}",
                 message.len()
             ));
         }
@@ -231,15 +234,15 @@ impl Control {
         Ok(Some((assigned.number, message)))
     }
 
-    /// The envelope of a document, from memory or from its topic.
+    /// Returns a document's envelope from the cache, or fetches it from the topic.
     pub(super) async fn envelope(&self, sha256: Digest) -> Result<Arc<Envelope>, String> {
         let place = match self.with(|state| state.documents.find(sha256)) {
             Some(Found::Here(envelope)) => return Ok(envelope),
             Some(Found::There(place)) => place,
-            None => return Err(format!("document {sha256} is not known")),
+            None => return Err(format!("unknown document {sha256}")),
         };
         let topic = names::documents_topic(&self.0.tenant);
-        let gone = || format!("document {sha256} is not in {topic} any more, at {}:{}", place.ledger, place.entry);
+        let gone = || format!("document {sha256} is no longer in {topic} at position {}:{}", place.ledger, place.entry);
         let entry = wire::fetch(&self.0.cluster, &topic, place).await.map_err(|e| e.to_string())?.ok_or_else(gone)?;
         let envelope = Envelope::decode(&entry.payload.unwrap_or_default()).map_err(|_| gone())?;
         if Digest::of(envelope.unverified_payload()) != sha256 {
@@ -250,8 +253,10 @@ impl Control {
     }
 }
 
-/// All of it is a function of the log and of the newest keyring: whoever sends it again sends the same, which the node knows.
-/// A keyring with a higher epoch makes the same assignment newer than everything that the node has taken.
+/// Signs an assignment. The result depends only on the log and the newest keyring, so a resend is identical and the
+/// node recognizes it.
+///
+/// A keyring with a higher epoch makes the same assignment newer than any that the node has accepted.
 fn sign(
     node: &NodeId,
     assigned: &rollout::Assignment,

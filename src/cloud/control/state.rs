@@ -1,4 +1,5 @@
-//! What a process knows: folds over the log of roll-outs, the documents and the reports. [pure]
+//! Builds the control plane's state from the rollout log, the documents, the pinned keys and the gateway
+//! reports. [pure]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,38 +17,35 @@ use tidegate_fleet::artefact::{Refusal, Trust};
 use tidegate_fleet::report::{Claim, Lost, NodeReport, REPORT_BYTES_MAX, What as Said};
 use tidegate_pulsar::names::Stream;
 
-/// Everything.
+/// The control plane's state, as read from the control topics.
 pub struct State {
-    /// The roll-outs and every node's assignment.
+    /// All rollouts and every node's assignment.
     pub rollouts: Rollouts,
-    /// Who changed what and when.
     pub history: History,
-    /// The signed documents, and the newest keyring.
     pub documents: Documents,
-    /// What the nodes say.
     pub fleet: Fleet,
-    /// Whose word that is.
     pub keys: Keys,
-    /// What nodes have reported lost since somebody took it, by stream.
+    /// Loss reports by stream that have not been passed to the lane monitors yet.
     pub lost: BTreeMap<Stream, Vec<Loss>>,
-    /// Nodes whose inbox is to be written, while this process has the lead.
+    /// Nodes whose inbox needs to be written. Used only by the leader.
     pub to_send: BTreeSet<NodeId>,
-    /// When the lead last aborted a roll-out that gateways had begun; 0: it never did.
+    /// When the leader last aborted a rollout that had reached gateways, in Unix milliseconds. Zero if it never did.
     pub aborted_ms: UnixMs,
-    /// An event of a later version was read: what the log means is not known any more, so this process must not lead.
+    /// Index of an event from a newer Tidegate, if one was read. The state may then be wrong, so this process must not
+    /// be the leader.
     pub blind: Option<u64>,
 }
 
-/// What reading one event came to.
+/// The result of applying one event of the rollout log.
 pub struct Applied {
-    /// Its place in the log.
+    /// Index of the event in the log.
     pub index: u64,
-    /// Why it changed nothing, if it did not.
+    /// `Err` with the reason if the event had no effect.
     pub result: Result<(), Void>,
 }
 
 impl State {
-    /// Nothing was read yet; `trust` says whose documents and keyrings count.
+    /// Creates an empty state that accepts documents and keyrings signed by the keys in `trust`.
     pub fn new(trust: Trust) -> Self {
         Self {
             rollouts: Rollouts::default(),
@@ -62,7 +60,8 @@ impl State {
         }
     }
 
-    /// Takes the next message of the log. Whatever it is, it has its place: all processes must count alike.
+    /// Applies the next message of the rollout log. Even an unreadable message takes an index, so that all processes
+    /// count the same.
     pub fn log(&mut self, payload: Option<&[u8]>) -> Applied {
         let read = payload.map(|bytes| (bytes, serde_json::from_slice::<Event>(bytes)));
         let Some((_, Ok(event))) = read else {
@@ -84,7 +83,7 @@ impl State {
         Applied { index, result: result.map(|nodes| self.to_send.extend(nodes)) }
     }
 
-    /// Something that is no event counts like one that changes nothing.
+    /// Counts an unreadable message as an event without effect.
     fn pass_over(&mut self) -> Applied {
         let nothing =
             Event { at_ms: 0, by: Author::Operator { name: "unreadable".to_owned() }, what: What::Raised { index: 0 } };
@@ -93,8 +92,10 @@ impl State {
         Applied { index: self.rollouts.index(), result: result.map(|_| ()) }
     }
 
-    /// Takes the next message of the documents. A new keyring goes to every node that has an inbox, and a document that was
-    /// signed anew to those that are to run it: they may have refused it as it was.
+    /// Applies the next message of the documents topic.
+    ///
+    /// A new keyring is queued for every assigned node. A document with new signatures is queued for its nodes, which
+    /// may have rejected the old ones.
     pub fn document(&mut self, payload: Option<&[u8]>, origin: Origin) -> Result<Stored, Refusal> {
         let stored = self.documents.apply(payload.unwrap_or_default(), origin)?;
         match stored {
@@ -109,15 +110,16 @@ impl State {
         Ok(stored)
     }
 
-    /// Takes the next message of the keys. Whom somebody else spoke for until now is forgotten until it speaks itself.
+    /// Applies the next message of the keys topic. Discards a node's reported state if it was signed with a key other
+    /// than the one now pinned.
     pub fn key(&mut self, payload: Option<&[u8]>) -> Result<(), serde_json::Error> {
         let wrong = self.keys.apply(serde_json::from_slice(payload.unwrap_or_default())?);
         wrong.iter().for_each(|node| self.fleet.forget(node));
         Ok(())
     }
 
-    /// Takes a node's report, which was sent under `key`. To be called when the log and the keys have been read: what it says
-    /// is compared with those.
+    /// Verifies and applies a report that was published with message key `key`. The log and the keys topic must be read
+    /// first, because the report is checked against them.
     pub fn report(&mut self, key: Option<&str>, payload: Option<&[u8]>, heard_ms: u64) -> Result<(), Dropped> {
         let payload = payload.filter(|bytes| bytes.len() <= REPORT_BYTES_MAX).ok_or(Dropped::Unreadable)?;
         let claim = Claim::of(payload);
@@ -127,7 +129,7 @@ impl State {
             return Err(Dropped::Unreadable);
         }
         let (claim, node) = (claim.ok_or(Dropped::Unsigned)?, NodeId::from(&*report.node));
-        // Nobody's signature is worth the time if the key is another one.
+        // Skip the signature check if the key is wrong anyway.
         if self.keys.of(&node).is_none_or(|known| *known == claim.key) && !claim.is_proven() {
             return Err(Dropped::Forged);
         }
@@ -139,20 +141,22 @@ impl State {
         Ok(())
     }
 
-    /// What the lead appends now. `is_heard`: all is read that nodes have said. Until then no wave is over, for they may have told
-    /// of failures while nobody led.
+    /// Returns the events that the leader should append now.
+    ///
+    /// `is_heard` means that all reports have been read. Until then no wave ends, because nodes may have reported
+    /// failures while there was no leader.
     pub fn decide(&self, lead_ms: UnixMs, is_heard: bool) -> Vec<What> {
         let mut due = self.rollouts.decide(lead_ms);
         due.retain(|what| is_heard || !matches!(what, What::Advanced { .. } | What::Completed { .. }));
         due
     }
 
-    /// The versions of the documents that nodes run or are to run, for answers.
+    /// Returns the version of the document `target`, if it is known.
     pub fn version_of(&self, target: Option<crate::rollout::Digest>) -> Option<u64> {
         self.documents.get(artefact(target?)).map(|known| known.version)
     }
 
-    /// Forgets nodes that were never assigned anything and have not been heard for long.
+    /// Forgets nodes that have no assignment and have been silent for long, and returns their number.
     pub fn forget_silent(&mut self, now_ms: u64) -> usize {
         let rollouts = &self.rollouts;
         let is_needed = |node: &NodeId| rollouts.assignment(node).is_some() || rollouts.rollout_of(node).is_some();
@@ -161,7 +165,7 @@ impl State {
         gone.len()
     }
 
-    /// Forgets documents that nobody is to run, if there are many. To be called when the log has been read.
+    /// Drops unused documents if there are too many. The rollout log must be read first.
     pub fn trim_documents(&mut self) {
         if self.documents.are_many() {
             let in_use = self.in_use();
@@ -169,13 +173,13 @@ impl State {
         }
     }
 
-    /// The documents that nodes are to run or may be put back to, and those of roll-outs.
+    /// Returns the documents that are assigned to nodes, are rollback targets, or belong to a rollout.
     pub fn in_use(&self) -> BTreeSet<crate::rollout::Digest> {
         let rolled = self.rollouts.ids().filter_map(|id| self.rollouts.created(id)?.target);
         self.of_nodes().chain(rolled).collect()
     }
 
-    /// The documents that nodes are to run or may be put back to.
+    /// Returns the documents that are assigned to nodes or are their rollback targets.
     pub fn of_nodes(&self) -> impl Iterator<Item = crate::rollout::Digest> {
         let assigned = self.rollouts.assigned().filter_map(move |node| self.rollouts.assignment(node)?.target);
         let before = self.rollouts.assigned().filter_map(move |node| self.history.previous(node).flatten());
@@ -183,7 +187,7 @@ impl State {
     }
 }
 
-/// Takes what a report says of losses, by stream.
+/// Removes the losses from a report and groups them by stream.
 fn lost(report: &mut NodeReport) -> BTreeMap<Stream, Vec<Loss>> {
     let mut streams: BTreeMap<Stream, Vec<Loss>> = BTreeMap::new();
     let losses = match &mut report.what {
@@ -197,27 +201,27 @@ fn lost(report: &mut NodeReport) -> BTreeMap<Stream, Vec<Loss>> {
     streams.into_iter().map(|(stream, losses)| (stream, losses::sorted(losses))).collect()
 }
 
-/// What gateways can be called, as their own configuration says.
+/// Returns whether `name` is a valid gateway name, by the same rule as `node.id`.
 pub fn is_node(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     !name.is_empty() && name.len() <= NODE_BYTES_MAX && name.chars().all(plain)
 }
 
-/// The same digest, as documents are named.
+/// Converts a rollout digest to an artifact digest.
 pub fn artefact(digest: crate::rollout::Digest) -> tidegate_fleet::artefact::Digest {
     tidegate_fleet::artefact::Digest::from_bytes(digest.0)
 }
 
-/// The same digest, as roll-outs name it.
+/// Converts an artifact digest to a rollout digest.
 pub fn target(digest: tidegate_fleet::artefact::Digest) -> crate::rollout::Digest {
     crate::rollout::Digest(digest.bytes())
 }
 
-/// It has the shape of an event and says something that this version does not know.
+/// Returns whether an unparsable message has the outer shape of an event, which means that a newer Tidegate wrote it.
 fn is_of_a_later_version(bytes: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Shape {
-        #[allow(dead_code)] // read to see that it is there
+        #[allow(dead_code)] // only its presence is checked
         at_ms: u64,
         #[allow(dead_code)]
         by: serde_json::Value,
@@ -322,7 +326,7 @@ mod tests {
         let forged = own.replace("\"0\"", "\"1\"");
         assert_eq!(take(forged.as_bytes()), Err(Dropped::Forged));
         assert_eq!(state.fleet.get(&NodeId::from("press-7")).unwrap().incarnation, "0");
-        // Somebody else's pin came first: what was believed is forgotten.
+        // Another process pinned a different key first, so the reported state is discarded.
         let other = SecretKey::from_seed(&[2; 32]).unwrap().public().clone();
         let pin = Pins::Pinned { at_ms: 1, nodes: vec![(NodeId::from("press-7"), other)] };
         state.key(Some(&serde_json::to_vec(&pin).unwrap())).unwrap();

@@ -1,4 +1,4 @@
-//! What gateways refuse of what is in use: by the keys that they trust, or once they have a newer keyring. [pure]
+//! Finds documents and models in use that gateways would reject, under the current keyring or a new one. [pure]
 
 use std::collections::BTreeSet;
 
@@ -8,44 +8,47 @@ use crate::rollout::{Digest, RolloutId};
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::artefact::{KeyId, Role, Trust};
 
-/// Documents that are named; the rest is counted.
+/// Maximum number of documents listed in a warning. Further ones are only counted.
 const NAMED_MAX: usize = 5;
 
-/// Whether a document may be signed by this key.
+/// Returns whether `id` is a trusted artifact key that has not been revoked.
 fn signs(trust: &Trust, id: KeyId) -> bool {
     !trust.is_revoked(id) && trust.keys(Role::Artefact).any(|key| key.id() == id)
 }
 
-/// Whether gateways refuse what lies in their inboxes once they have the keyring of `newer`, because this cloud's controller
-/// key `own` has signed it. A higher epoch is no harm: with it all that is assigned goes out again, signed by the next key.
+/// Returns whether `newer` removes this cloud's controller key `own`, so that gateways would reject their inbox
+/// messages.
+///
+/// A higher epoch is harmless, because all assignments are then sent again, signed with the next key.
 pub fn silences(own: KeyId, before: &Trust, newer: &Trust) -> bool {
-    // The cloud believes its own key without any keyring, and counts it once more if one names it.
+    // The cloud trusts its own key even without a keyring, so a keyring that names it adds a second occurrence.
     let named = |trust: &Trust| trust.keys(Role::Controller).filter(|key| key.id() == own).count();
     newer.epoch() == before.epoch() && (newer.is_revoked(own) || named(newer) < named(before))
 }
 
-/// Why gateways that do not have a document yet refuse it, and the way out.
+/// Returns why gateways would reject this document if they do not have it yet, and the remedy.
 fn refusal(known: &Known, trust: &Trust, now: Timestamp) -> Option<String> {
     let Known { sha256, version, signer, expires, .. } = known;
     if !known.keys.iter().any(|id| signs(trust, *id)) {
         return Some(format!(
-            "gateways refuse document version {version} ({sha256}): it is signed by {signer}, which they do not trust; sign the \
-             same text and version with another key, and push that"
+            "gateways reject document version {version} ({sha256}) because they do not trust its signer {signer}; \
+             sign the same text and version with another key, and push it again"
         ));
     }
     let expires = expires.filter(|expires| now >= *expires)?;
     Some(format!(
-        "gateways refuse document version {version} ({sha256}): it has expired at {expires}; push its text with a later time"
+        "gateways reject document version {version} ({sha256}) because it expired at {expires}; push it again with a \
+         later expiry time"
     ))
 }
 
 impl State {
-    /// What gateways that trust `trust` refuse of the documents that they are to run, or may be put back to.
+    /// Returns a warning for each assigned or rollback document that gateways with `trust` would reject.
     pub fn refused_by(&self, trust: &Trust, now: Timestamp) -> Vec<String> {
         self.refusals(self.of_nodes(), trust, now)
     }
 
-    /// What gateways refuse of the documents that this roll-out has given them, or given them back.
+    /// Returns a warning for each document that this rollout assigned or restored and that gateways would reject.
     pub fn refused_of(&self, rollout: &RolloutId, now: Timestamp) -> Vec<String> {
         let lacking = self.rollouts.assigned().filter_map(|node| {
             let assigned = self.rollouts.assignment(node)?;
@@ -56,7 +59,8 @@ impl State {
         self.refusals(lacking, self.documents.trust(), now)
     }
 
-    /// A word about models, if a key goes with `newer` that may have signed some of those that gateways have: the catalogue knows.
+    /// Returns a warning if `newer` removes an artifact key that may have signed assigned models. Only the catalog
+    /// knows the actual signers.
     pub fn models_in_doubt(&self, newer: &Trust) -> Option<String> {
         let before = self.documents.trust();
         let mut signers = before.keys(Role::Artefact).map(|key| key.id());
@@ -66,8 +70,9 @@ impl State {
         let names: Vec<String> = models.collect::<BTreeSet<_>>().into_iter().collect();
         (!names.is_empty()).then(|| {
             format!(
-                "gateways refuse what {gone} has signed of the models that they have ({}): \"tidegate model show\" names the signer \
-                 of each version; publish its file again with a higher version and another key, nothing of it travels twice",
+                "gateways will reject any version of their models ({}) that {gone} signed; find these with \
+                 \"tidegate model show\" and publish each again with a higher version and another key (no data is \
+                 transferred twice)",
                 names.join(", ")
             )
         })
@@ -80,7 +85,7 @@ impl State {
         if refusals.len() > NAMED_MAX {
             let more = refusals.len() - NAMED_MAX;
             refusals.truncate(NAMED_MAX);
-            refusals.push(format!("and {more} documents more"));
+            refusals.push(format!("and {more} more documents"));
         }
         refusals
     }
@@ -124,11 +129,11 @@ mod tests {
         state.document(Some(envelope.encode().as_bytes()), origin).unwrap();
     }
 
-    /// A cloud that trusts key 1, and a gateway that is to run a document of version 3.
+    /// Returns a cloud state that trusts key 1 and assigns version 3 of a document to a gateway.
     fn assigned(expires: &str, by: &[u8]) -> (State, Envelope) {
         let own = Downlink {
-            roots: vec![key(ROOT).public().to_string()],
-            artefact_keys: vec![key(1).public().to_string()],
+            root_keys: vec![key(ROOT).public().to_string()],
+            artifact_keys: vec![key(1).public().to_string()],
             ..Downlink::default()
         };
         let mut state = State::new(Trust::new(&own).unwrap());
@@ -171,7 +176,7 @@ mod tests {
     fn a_keyring_that_takes_the_cloud_s_own_key_away_silences_it_unless_all_goes_out_again() {
         let (own, next) = (key(5), key(6));
         let downlink = Downlink {
-            roots: vec![key(ROOT).public().to_string()],
+            root_keys: vec![key(ROOT).public().to_string()],
             controller_keys: vec![own.public().to_string()],
             ..Downlink::default()
         };

@@ -1,6 +1,7 @@
-//! What the interface shows: nodes, documents, roll-outs, history.
+//! Builds the API's JSON responses for nodes, documents, rollouts and history.
 
 use serde::Serialize;
+use serde_json::json;
 
 use super::Control;
 use super::documents::Known;
@@ -17,24 +18,24 @@ use tidegate_fleet::artefact::{Digest, ModelAssigned};
 use tidegate_fleet::number::Number;
 use tidegate_fleet::report::{Lane, ModelOutcome, ModelPresent, Outcome, Running};
 
-/// Bytes of one page of nodes, as they are in memory. In JSON it is at most twice as much, and clients take 10 MB.
+/// Maximum in-memory size of one page of nodes, in bytes. Its JSON is at most twice as large, and clients accept 10 MB.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
-/// A node that was never heard, and what the log knows of one that was.
+/// Estimated size of a node's view without its reported state, in bytes.
 const SILENT_BYTES: usize = 1024;
 
-/// Nodes of a roll-out that are waited for and shown by name.
+/// Maximum number of pending nodes listed by name in a rollout's view.
 const WAITING_SHOWN: usize = 50;
 
 fn time(ms: u64) -> String {
     Timestamp::from_unix_ms(i64::try_from(ms).unwrap_or(i64::MAX)).to_string()
 }
 
-/// A document that somebody runs or is to run.
+/// A reference to a document by hash and version.
 #[derive(Clone, Debug, Serialize)]
 pub struct Named {
     sha256: Option<Digest>,
-    /// Null for the gateway's own file, and for a document that is not known here.
+    /// Null for the local configuration, and for a document that this cloud does not know.
     version: Option<u64>,
 }
 
@@ -49,51 +50,57 @@ impl Named {
     }
 }
 
-/// `/v1/nodes`, one of them.
+/// One node in the response of `/v1/nodes`.
 #[derive(Debug, Serialize)]
 pub struct NodeView {
     node: String,
     present: bool,
-    /// Null: it was never heard.
-    heard_at: Option<String>,
-    left: bool,
+    /// Time of the last report, or null if the node has never reported.
+    last_seen_at: Option<String>,
+    stopped: bool,
     groups: Vec<String>,
     software: Option<String>,
     incarnation: Option<String>,
     uptime_s: Option<u64>,
     lanes: Vec<Lane>,
-    /// What it runs.
+    /// The committed configuration that the node runs.
     committed: Option<RunningView>,
     trial: Option<RunningView>,
-    /// What it is to run.
+    /// The node's desired state.
     assignment: Option<AssignmentView>,
-    /// The roll-out that it is in.
+    /// The active rollout that includes the node.
     rollout: Option<String>,
-    /// What it ran with success before.
+    /// The last document that the node ran successfully before the current one.
     previous: Option<Named>,
     decided: Option<DecidedView>,
-    /// The last message that it did not take for an offer, since it has its assignment.
+    /// The last inbox message that the node rejected since its current assignment.
     refused: Option<RefusedView>,
-    /// The id of the key that speaks for it.
+    /// ID of the node's report key.
     key: Option<String>,
-    /// Another gateway with the same identity wants to deliver, and is refused.
-    twin: bool,
-    /// Somebody else speaks for it as well: its reports do not count.
-    stranger: Option<StrangerView>,
-    /// The last assignment that it took, if it tells.
+    /// Whether another gateway with the same identity is trying to deliver and being rejected.
+    duplicate_identity: bool,
+    /// Set if reports under this name were rejected because they use a different key.
+    key_conflict: Option<StrangerView>,
+    /// Number of the last assignment that the node accepted, if it reports that.
     accepted: Option<Number>,
-    /// It has taken what this cloud never gave: what is assigned to it is refused as older.
+    /// Set if the node accepted a number that this cloud never issued, so that it rejects new assignments as outdated.
     ahead: Option<Ahead>,
-    /// Its models: what is assigned, what is there, what became of it.
+    /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
     models: ModelsView,
+    /// The renamed fields under their names of version 0.1, until version 0.3.
+    #[serde(flatten)]
+    old_names: serde_json::Value,
 }
 
 #[derive(Debug, Serialize)]
 struct ModelsView {
     assigned: Vec<ModelAssigned>,
     present: Vec<ModelPresent>,
-    told: Vec<ModelToldView>,
+    reported: Vec<ModelToldView>,
+    /// The renamed fields under their names of version 0.1, until version 0.3.
+    #[serde(flatten)]
+    old_names: serde_json::Value,
 }
 
 #[derive(Debug, Serialize)]
@@ -116,15 +123,17 @@ impl ModelsView {
             reason: told.reason.clone(),
             at: time(told.heard_ms),
         };
+        let reported: Vec<_> = seen.map(|seen| seen.told.iter().map(told).collect()).unwrap_or_default();
         Self {
             assigned: assigned.map(|assigned| assigned.models.clone()).unwrap_or_default(),
             present: seen.map(|seen| seen.models.clone()).unwrap_or_default(),
-            told: seen.map(|seen| seen.told.iter().map(told).collect()).unwrap_or_default(),
+            old_names: json!({ "told": reported }),
+            reported,
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.assigned.is_empty() && self.present.is_empty() && self.told.is_empty()
+        self.assigned.is_empty() && self.present.is_empty() && self.reported.is_empty()
     }
 }
 
@@ -149,9 +158,9 @@ struct AssignmentView {
     document: Named,
     at: String,
     rollout: Option<String>,
-    /// The roll-out that gave its document, or took another one back.
+    /// The rollout that assigned this document, or that reverted to it.
     document_rollout: Option<String>,
-    /// The node has not said what became of it.
+    /// Whether the node has yet to report a result.
     outstanding: bool,
 }
 
@@ -178,11 +187,17 @@ impl NodeView {
         let accepted = seen.and_then(|seen| seen.accepted).map(|(accepted, _)| accepted);
         let is_past = accepted.is_some_and(|accepted| accepted.epoch < state.documents.trust().epoch());
         let text = |of: fn(&Seen) -> &String| seen.map(|seen| of(seen).clone());
+        let last_seen_at = seen.map(|seen| time(seen.heard_ms));
+        let stopped = seen.is_some_and(|seen| seen.left);
+        let duplicate_identity = seen.is_some_and(Seen::has_twin);
+        let key_conflict = state.keys.stranger(node).map(|s| StrangerView {
+            key: s.key.id().to_string(),
+            reports: s.reports,
+            at: time(s.heard_ms),
+        });
         Self {
             node: node.as_str().to_owned(),
             present: seen.is_some_and(|seen| seen.is_present(now_ms, present_ms)),
-            heard_at: seen.map(|seen| time(seen.heard_ms)),
-            left: seen.is_some_and(|seen| seen.left),
             groups: seen.map(|seen| seen.groups.clone()).unwrap_or_default(),
             software: text(|seen| &seen.software),
             incarnation: text(|seen| &seen.incarnation),
@@ -197,7 +212,7 @@ impl NodeView {
                 at: time(assigned.at_ms),
                 rollout: assigned.rollout.map(String::from),
                 document_rollout: assigned.document_rollout.map(String::from),
-                // After the epoch was raised it has to be taken once more.
+                // After an epoch increase, the node must accept the assignment again.
                 outstanding: state.rollouts.is_outstanding(node) || is_past,
             }),
             rollout: state.rollouts.rollout_of(node).cloned().map(String::from),
@@ -210,36 +225,37 @@ impl NodeView {
             }),
             refused: refusing(state, node).map(|r| RefusedView { reason: r.reason.clone(), at: time(r.heard_ms) }),
             key: state.keys.id_of(node).map(|id| id.to_string()),
-            twin: seen.is_some_and(Seen::has_twin),
-            stranger: state.keys.stranger(node).map(|s| StrangerView {
-                key: s.key.id().to_string(),
-                reports: s.reports,
-                at: time(s.heard_ms),
+            old_names: json!({
+                "heard_at": last_seen_at, "left": stopped, "twin": duplicate_identity, "stranger": key_conflict,
             }),
+            last_seen_at,
+            stopped,
+            duplicate_identity,
+            key_conflict,
             accepted,
             ahead: state.ahead(node, now_ms).map(|(how, _)| how),
         }
     }
 }
 
-/// What the node refused since it has its assignment; what it refused before says nothing about that.
+/// Returns the node's last rejection if it is newer than the current assignment.
 pub(super) fn refusing<'s>(state: &'s State, node: &NodeId) -> Option<&'s Refused> {
     let since = state.rollouts.assignment(node).map_or(0, |assigned| assigned.at_ms);
     state.fleet.get(node)?.refused.as_ref().filter(|refused| refused.heard_ms >= since)
 }
 
-/// One page of a list.
+/// One page of a list response.
 #[derive(Debug, Serialize)]
 pub struct Page<T> {
     items: Vec<T>,
-    /// What to ask for as `after` to have the next page; null: this is the last one.
+    /// The value to pass as `after` for the next page, or null on the last page.
     next: Option<String>,
-    /// Of documents, the highest version of all.
+    /// In a list of documents: the highest version across all pages.
     #[serde(skip_serializing_if = "Option::is_none")]
     version_max: Option<u64>,
 }
 
-/// `/v1/documents`, one of them.
+/// One document in the response of `/v1/documents`.
 #[derive(Debug, Serialize)]
 pub struct DocumentView {
     sha256: Digest,
@@ -267,44 +283,45 @@ impl DocumentView {
     }
 }
 
-/// `/v1/rollouts/{id}`.
+/// Response body of `/v1/rollouts/{id}`.
 #[derive(Debug, Serialize)]
 pub struct RolloutView {
     id: String,
     document: Named,
     reason: String,
     audience: Audience,
-    /// Those of the audience that do not join it any more.
+    /// The part of the audience for which the rollout is closed to late joiners.
     retired: Audience,
     rollback: bool,
     plan: Plan,
-    /// Its place in the log.
+    /// Log index of the event that created the rollout.
     number: u64,
     #[serde(flatten)]
     progress: Progress,
-    /// The first of those that have their assignment and have not said what became of it.
+    /// The first [`WAITING_SHOWN`] assigned nodes that have not reported a result.
     waiting: Vec<WaitingView>,
-    /// How many are waited for.
+    /// Total number of assigned nodes that have not reported a result.
     waiting_for: usize,
-    /// Why those that are shown cannot take it, or gateways not what it has given them back, and the way out.
+    /// Reasons, with remedies, why the listed nodes cannot accept the assignment, or why gateways reject a restored
+    /// document.
     problems: Vec<String>,
 }
 
-/// A node that has its assignment and has not said what became of it.
+/// A node that has been assigned but has not reported a result.
 #[derive(Debug, Serialize)]
 struct WaitingView {
     node: String,
     present: bool,
-    /// What it did not take for an offer, since it has the assignment.
+    /// Reason for the node's last rejection of an inbox message since the assignment.
     refused: Option<String>,
-    /// What it has said of the model.
+    /// The node's latest result for the rollout's model.
     model: Option<ModelOutcome>,
-    /// With gates: how many events the version has scored there.
+    /// Number of events that the model version has scored on the node. Only set if the rollout has gates.
     #[serde(skip_serializing_if = "Option::is_none")]
     scored: Option<u64>,
 }
 
-/// `/v1/history`, one line.
+/// One entry in the response of `/v1/history`.
 #[derive(Debug, Serialize)]
 pub struct LineView {
     number: u64,
@@ -316,17 +333,23 @@ pub struct LineView {
     wave: Option<usize>,
     reason: String,
     nodes: usize,
-    /// Why it changed nothing.
-    void: Option<String>,
+    /// The reason why the event had no effect, if it was rejected.
+    rejected: Option<String>,
+    /// The renamed fields under their names of version 0.1, until version 0.3.
+    #[serde(flatten)]
+    old_names: serde_json::Value,
 }
 
-/// `/v1/history`.
+/// Response body of `/v1/history`.
 #[derive(Debug, Serialize)]
 pub struct HistoryView {
     lines: Vec<LineView>,
-    /// Older lines are in the log alone.
-    cut: bool,
-    /// With `node`: its assignments.
+    /// Whether older entries exist only in the rollout log.
+    truncated: bool,
+    /// The renamed fields under their names of version 0.1, until version 0.3.
+    #[serde(flatten)]
+    old_names: serde_json::Value,
+    /// The node's recent assignments, if the request has a `node` parameter.
     assignments: Vec<ChangeView>,
 }
 
@@ -356,30 +379,32 @@ impl ChangeView {
     }
 }
 
-/// `/v1/status`'s part.
+/// The control plane section of `/v1/status`.
 #[derive(Debug, Serialize)]
 pub struct StatusView {
-    /// It has a controller key.
-    sends: bool,
-    /// This process carries roll-outs out.
-    leads: bool,
-    /// Who claimed the lead last, and its epoch.
-    lead: Option<String>,
+    /// Whether this process has a controller key.
+    has_controller_key: bool,
+    /// Whether this process is the rollout leader.
+    is_leader: bool,
+    /// Name of the process that last claimed leadership. `epoch` is its term.
+    leader: Option<String>,
+    /// The renamed fields under their names of version 0.1, until version 0.3.
+    #[serde(flatten)]
+    old_names: serde_json::Value,
     epoch: u64,
     nodes: usize,
-    /// Of these, heard in time.
+    /// Number of nodes that are online.
     present: usize,
     documents: usize,
     keyring: u64,
-    /// Events of the log that were read: no number is above it.
+    /// Number of log events read. No assignment number is higher.
     log: u64,
-    /// Names the log; null: it does not begin with its beginning.
+    /// Random ID of the rollout log, or null if its first event is missing.
     log_id: Option<String>,
-    /// The epoch of the keyring.
     keyring_epoch: u64,
-    /// Gateways that have taken what this cloud never gave.
+    /// Gateways that accepted assignment numbers that this cloud never issued.
     ahead: Vec<Group>,
-    /// Inboxes that are to be written.
+    /// Number of inboxes waiting to be written.
     to_send: usize,
     problems: Vec<String>,
     reading: bool,
@@ -390,7 +415,7 @@ impl Control {
         u64::try_from(self.0.config.present_for.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Nodes by name, those that were heard or have an assignment.
+    /// Returns a page of the nodes that have reported or have an assignment, ordered by name.
     pub fn nodes(&self, wanted: &Wanted, after: Option<&str>, limit: usize) -> Page<NodeView> {
         let (now, present) = (self.now_ms(), self.present_ms());
         let after = after.map(NodeId::from);
@@ -415,7 +440,6 @@ impl Control {
         })
     }
 
-    /// One node.
     pub fn node(&self, name: &str) -> Option<NodeView> {
         let node = NodeId::from(name);
         self.with(|state| {
@@ -424,7 +448,7 @@ impl Control {
         })
     }
 
-    /// Documents, newest first.
+    /// Returns a page of documents, newest first.
     pub fn documents(&self, after: Option<Digest>, limit: usize) -> Page<DocumentView> {
         self.with(|state| {
             let all = state.documents.newest_first();
@@ -437,7 +461,7 @@ impl Control {
         })
     }
 
-    /// Roll-outs, newest first; there are never many.
+    /// Returns all rollouts, newest first. There are few enough to need no paging.
     pub fn rollouts(&self) -> Vec<RolloutView> {
         let ids: Vec<RolloutId> = self.with(|state| state.rollouts.ids().cloned().collect());
         let mut all: Vec<RolloutView> = ids.iter().filter_map(|id| self.rollout(id.as_str(), 0)).collect();
@@ -445,7 +469,6 @@ impl Control {
         all
     }
 
-    /// One roll-out.
     pub fn rollout(&self, id: &str, shown: usize) -> Option<RolloutView> {
         let id = RolloutId::from(id);
         let (now, present) = (self.now_ms(), self.present_ms());
@@ -488,7 +511,7 @@ impl Control {
         })
     }
 
-    /// Who changed what and when, newest first.
+    /// Returns the history of changes, newest first, optionally for one node.
     pub fn history(&self, node: Option<&str>, limit: usize) -> HistoryView {
         let node = node.map(NodeId::from);
         self.with(|state| {
@@ -502,11 +525,13 @@ impl Control {
                 wave: line.wave,
                 reason: line.reason.clone(),
                 nodes: line.nodes,
-                void: line.void.clone(),
+                rejected: line.void.clone(),
+                old_names: json!({ "void": line.void }),
             };
             HistoryView {
                 lines: state.history.lines(node.as_ref()).take(limit).map(line).collect(),
-                cut: state.history.is_cut(),
+                truncated: state.history.is_cut(),
+                old_names: json!({ "cut": state.history.is_cut() }),
                 assignments: node
                     .iter()
                     .flat_map(|node| state.history.changes(node))
@@ -516,7 +541,7 @@ impl Control {
         })
     }
 
-    /// What is to be known of this process.
+    /// Returns the control plane status of this process.
     pub fn status(&self) -> StatusView {
         let (now, present_ms) = (self.now_ms(), self.present_ms());
         let shared = self.lock();
@@ -525,10 +550,13 @@ impl Control {
         let ahead = if is_read { shared.state.all_ahead(now) } else { Vec::new() };
         let problems = shared.topics.iter().filter_map(|topic| topic.problem.clone());
         let problems = problems.chain(shared.lead_problem.clone());
+        let (has_controller_key, is_leader) = (self.0.key.is_some(), shared.leads);
+        let leader = Some(lead.to_owned()).filter(|lead| !lead.is_empty());
         StatusView {
-            sends: self.0.key.is_some(),
-            leads: shared.leads,
-            lead: Some(lead.to_owned()).filter(|lead| !lead.is_empty()),
+            old_names: json!({ "sends": has_controller_key, "leads": is_leader, "lead": leader }),
+            has_controller_key,
+            is_leader,
+            leader,
             epoch,
             nodes: shared.state.fleet.len(),
             present: shared.state.fleet.after(None).filter(|(_, seen)| seen.is_present(now, present_ms)).count(),
@@ -545,7 +573,7 @@ impl Control {
     }
 }
 
-/// Two sorted lists as one.
+/// Merges two sorted iterators into one.
 fn merge<'n>(
     a: impl Iterator<Item = &'n NodeId>,
     b: impl Iterator<Item = &'n NodeId>,

@@ -1,4 +1,4 @@
-//! Which gateways of the list are asked for: `?group=&name=&state=`. [pure]
+//! Filters the list of gateways by the query parameters `group`, `name` and `state`. [pure]
 
 use super::fleet::Seen;
 use super::state::State;
@@ -6,38 +6,36 @@ use super::views::refusing;
 use crate::rollout::NodeId;
 use tidegate_fleet::report::{ModelOutcome, Outcome};
 
-/// All that are asked for have every part of it.
+/// Conditions that a node must all meet to be listed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
-    /// It is in this group.
     pub group: Option<String>,
-    /// This is a part of its name, in small letters.
+    /// A lowercase substring of the node's name.
     pub name: Option<String>,
-    /// It is in this state.
     pub state: Option<Which>,
 }
 
-/// States to look for.
+/// Values of the `state` query parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Which {
-    /// It is heard.
+    /// The node has reported recently.
     Present,
-    /// It is not heard, or never was.
+    /// The node has stopped, has not reported recently, or has never reported.
     Away,
-    /// It tries a configuration.
+    /// The node has a configuration on trial.
     Trial,
-    /// What it was given last did not stay, or what it says does not count.
+    /// The node's last assignment failed or was rejected, or it has a key, identity or number conflict.
     Trouble,
 }
 
 impl Which {
-    /// All, as they are written.
+    /// All states with their names in the query string.
     pub const ALL: [(&str, Self); 4] =
         [("present", Self::Present), ("away", Self::Away), ("trial", Self::Trial), ("trouble", Self::Trouble)];
 }
 
 impl Wanted {
-    /// Whether `node` is one; `now_ms` and `present_ms` say who is heard.
+    /// Returns whether `node` passes the filter. `now_ms` and `present_ms` determine whether it is online.
     pub fn fits(&self, state: &State, node: &NodeId, now_ms: u64, present_ms: u64) -> bool {
         let seen = state.fleet.get(node);
         let is_in = |group: &String| seen.is_some_and(|seen| seen.groups.contains(group));

@@ -1,7 +1,8 @@
-//! The catalogue of models: a fold over its topic, so that every process that has read as far knows the same. [pure]
+//! Builds the model catalog from its topic. Every process that has read to the same position has the same
+//! catalog. [pure]
 //!
-//! A version is appended when all of its pack is stored, and only then: what is in the catalogue can be fetched. The order
-//! of the topic decides: of two versions with one number, or a lower one after a higher one, the first counts.
+//! A version is appended only after its whole pack is stored, so every listed version can be fetched. Topic order
+//! resolves conflicts: a version is ignored unless its number is higher than all earlier ones.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,93 +12,83 @@ use tidegate_fleet::artefact::{Digest, Envelope};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Manifest, Name};
 
-/// Most models. A tenant has a handful; each is a line in answers and some kilobytes in memory.
+/// Maximum number of models in the catalog. A tenant typically has a handful, each using a few kilobytes of memory.
 pub const MODELS_MAX: usize = 256;
 
-/// Versions of a model that are known; one more forgets the oldest, which then cannot be assigned any more. A version a day
-/// for most of a year.
+/// Maximum number of versions kept per model, enough for daily releases over most of a year. Beyond it, the oldest is
+/// dropped and can no longer be assigned.
 pub const VERSIONS_MAX: usize = 256;
 
-/// One message of the topic.
+/// A message in the catalog topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
-    /// When, in milliseconds since 1970, on the clock of who appended it.
+    /// Time of the event on its author's clock, in Unix milliseconds.
     pub at_ms: u64,
-    /// Who published it.
+    /// Name of the publisher.
     pub by: String,
-    /// What happened.
     pub what: What,
 }
 
-/// What happened.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum What {
-    /// A version is there, and all of its pack.
+    /// A version was published, and its whole pack is stored.
     Published {
-        /// The signed manifest, as it came.
+        /// The signed manifest envelope, as it was uploaded.
         manifest: String,
-        /// Whose signature was found good.
+        /// ID of the key whose signature was verified.
         signer: String,
-        /// Its pack.
         pack: Pack,
     },
 }
 
-/// A pack that is complete.
+/// Summary of a completely stored pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pack {
-    /// Messages of its head.
+    /// Number of messages in the pack's header.
     pub heads: u32,
-    /// Messages after them, one piece each.
+    /// Number of messages after the header, each holding one piece.
     pub pieces: u32,
-    /// Bytes of all of them: what a gateway without any version reads of this pack.
+    /// Total size of the pack's messages in bytes, which is what a gateway with no earlier version reads from it.
     pub bytes: u64,
-    /// Chunks of the version.
+    /// Number of chunks in the model file.
     pub chunks: u32,
-    /// Of the index in the head, as bytes.
+    /// Hash of the encoded index in the pack's header.
     pub index: Hash,
 }
 
-/// What is known of a version.
+/// A published model version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
-    /// What was signed.
     pub manifest: Manifest,
-    /// How an assignment names the manifest.
+    /// SHA-256 of the manifest, by which assignments refer to this version.
     pub digest: Digest,
-    /// Whose signature was found good when it was published.
+    /// ID of the key whose signature was verified at publication.
     pub signer: String,
-    /// Who published it.
+    /// Name of the publisher.
     pub by: String,
-    /// When, in milliseconds since 1970.
+    /// Publication time, in Unix milliseconds.
     pub at_ms: u64,
-    /// Its pack.
     pub pack: Pack,
 }
 
-/// Why a message changed nothing.
+/// The reason why a catalog message had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Void {
-    /// It is no event of this version of Tidegate.
-    #[error("it cannot be read, or is of a later version of tidegate")]
+    #[error("the catalog entry is corrupt or was written by a newer version of Tidegate")]
     Unreadable,
-    /// The version is not above all before.
     #[error(
-        "version {version} of model {name} is not above version {highest}, which is published; sign it again with a higher version"
+        "version {version} of model {name} is not higher than the published version {highest}; sign it again with a \
+         higher version"
     )]
     NotHigher {
-        /// The model.
         name: Name,
-        /// Its version.
         version: u64,
-        /// The highest before.
         highest: u64,
     },
-    /// There are too many.
-    #[error("there are {MODELS_MAX} models, which is the most; publish it as a version of one of them")]
+    #[error("the catalog has reached its limit of {MODELS_MAX} models; publish the file as a version of an existing model")]
     TooMany,
 }
 
@@ -107,14 +98,13 @@ struct Model {
     versions: VecDeque<Version>,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Catalogue {
     models: BTreeMap<Name, Model>,
 }
 
 impl Catalogue {
-    /// Takes the next message of the topic.
+    /// Applies the next message of the topic, and returns the version that it publishes.
     pub fn apply(&mut self, payload: &[u8]) -> Result<&Version, Void> {
         let Event { at_ms, by, what } = serde_json::from_slice(payload).map_err(|_| Void::Unreadable)?;
         let What::Published { manifest: envelope, signer, pack } = what;
@@ -131,7 +121,7 @@ impl Catalogue {
         model.versions.back().ok_or(Void::Unreadable)
     }
 
-    /// Whether this version may be the next one.
+    /// Checks that `version` may be published as the next version of model `name`.
     pub fn expect_next(&self, name: &Name, version: u64) -> Result<(), Void> {
         match self.models.get(name) {
             None if self.models.len() >= MODELS_MAX => Err(Void::TooMany),
@@ -142,24 +132,23 @@ impl Catalogue {
         }
     }
 
-    /// A version, if it is published and known.
     pub fn get(&self, name: &Name, version: u64) -> Option<&Version> {
         self.models.get(name)?.versions.iter().find(|known| known.manifest.version == version)
     }
 
-    /// The versions of a model, newest first; `None`: there is no such model.
+    /// Returns a model's versions, newest first, or `None` if the model is unknown.
     pub fn versions(&self, name: &Name) -> Option<impl Iterator<Item = &Version>> {
         self.models.get(name).map(|model| model.versions.iter().rev())
     }
 
-    /// The newest version of each model, by name, after `after`, with how many versions of it are known.
+    /// Returns each model's newest version and version count, in name order and starting after `after`.
     pub fn models<'c>(&'c self, after: Option<&'c str>) -> impl Iterator<Item = (&'c Version, usize)> {
         let later = move |name: &Name| after.is_none_or(|after| name.as_str() > after);
         let models = self.models.iter().filter(move |(name, _)| later(name));
         models.filter_map(|(_, model)| Some((model.versions.back()?, model.versions.len())))
     }
 
-    /// The newest `most` versions below `version`, and its parent: whose chunks need not travel again.
+    /// Returns the versions whose chunks a new version can reuse: the newest `most` below it, plus its parent.
     pub fn kept(&self, manifest: &Manifest, most: usize) -> Vec<Version> {
         let Some(model) = self.models.get(&manifest.name) else { return Vec::new() };
         let below = || model.versions.iter().rev().filter(|known| known.manifest.version < manifest.version);

@@ -1,4 +1,4 @@
-//! Why a version is not published.
+//! Defines the errors of publishing a model version.
 
 use std::io;
 
@@ -9,113 +9,93 @@ use tidegate_fleet::delta::DeltaError;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{ManifestError, Name};
 
-/// See the module.
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
-    /// The manifest, or its signature. In the words of this side: its keys are in `[control]`.
+    /// The manifest or its signature is invalid. Configuration keys in the text are rewritten from `[downlink]` to
+    /// `[control]`.
     #[error("{}", .0.to_string().replace("downlink.", "control."))]
     Manifest(#[from] ManifestError),
-    /// It is for another model.
-    #[error("the manifest is model {manifest}'s and was sent for {asked}; send it to /v1/models/{manifest}/versions")]
+    #[error("the manifest is for model {manifest} but was uploaded as {asked}; send it to /v1/models/{manifest}/versions")]
     OtherName {
-        /// As it says.
+        /// The model name in the manifest.
         manifest: Name,
-        /// As was asked.
+        /// The model name in the request path.
         asked: String,
     },
-    /// The catalogue does not take it.
     #[error(transparent)]
     Void(#[from] Void),
-    /// It is signed anew, and what is published keeps the signature that it has.
+    /// The version was uploaded again with a new signature, but a published version keeps its original one.
     #[error(
-        "version {version} of model {name} is published with the signature of {signer}, which is revoked: gateways refuse it, and \
-         a version stays as it is; sign the same file with a higher version, nothing of it travels again"
+        "version {version} of model {name} was published with the revoked key {signer}, so gateways reject it, and \
+         published versions cannot be changed; sign the same file with a higher version (no data is transferred \
+         twice)"
     )]
     SignedBefore {
-        /// The model.
         name: Name,
-        /// Its version.
         version: u64,
-        /// Whose signature it has.
+        /// ID of the revoked key.
         signer: String,
     },
-    /// Larger than this cloud takes.
-    #[error("the model has {size} bytes, and at most {max} are taken; make it smaller, or raise models.max_bytes")]
+    #[error("the model has {size} bytes, the limit is {max}; make it smaller, or raise models.max_bytes")]
     TooLarge {
-        /// As its manifest says.
         size: u64,
-        /// `models.max_bytes`.
         max: u64,
     },
-    /// The file is longer or shorter than signed.
-    #[error("the file has {found} bytes, and its manifest says {size}; send the file that was signed, whole")]
+    #[error("the model file has {found} bytes, but its manifest specifies {size}; upload the complete file that was \
+         signed")]
     Size {
-        /// As many came.
         found: u64,
-        /// As its manifest says.
         size: u64,
     },
-    /// The file is another one.
-    #[error("the file has the BLAKE3 {found}, which is not what its manifest says; send the file that was signed")]
+    #[error("the model file's BLAKE3 hash {found} does not match its manifest; upload the file that was signed")]
     Digest {
-        /// Of what came.
         found: Hash,
     },
-    /// The file is not what its manifest says.
     #[error(transparent)]
     Format(FormatError),
-    /// The version's topic holds something else.
+    /// The version's pack topic holds an interrupted publication of something else.
     #[error(
-        "a publication of version {version} of model {name} broke off and this one cannot go on with it: {why}; \
-         sign this one again with a higher version"
+        "an earlier publication of version {version} of model {name} was interrupted and cannot be resumed: {why}; \
+         sign the model again with a higher version"
     )]
     Begun {
-        /// The model.
         name: Name,
-        /// Its version.
         version: u64,
-        /// Why.
         why: String,
     },
-    /// A message is larger than the broker takes.
-    #[error("a message of the pack has {bytes} bytes, and the broker takes {max}; raise its maxMessageSize")]
+    #[error("a message of the model's pack has {bytes} bytes, the broker's limit is {max}; raise the broker's \
+         maxMessageSize")]
     Message {
-        /// The message's.
         bytes: usize,
-        /// The broker's.
         max: usize,
     },
-    /// Another process publishes the same version.
-    #[error("another process publishes this version at the moment; look again later")]
+    #[error("another process is publishing this model version; check again later")]
     Busy,
-    /// The disk.
-    #[error("the model cannot be kept in models.dir while it is verified: {0}; look after the disk, and send it again")]
+    #[error("cannot store the model in models.dir for verification: {0}; check the disk and upload it again")]
     Disk(io::Error),
-    /// The catalogue cannot be read.
-    #[error("the catalogue of models {0}; send it again later")]
+    #[error("the model catalog {0}; upload the model again later")]
     Catalogue(String),
-    /// Pulsar, while the pack was read or written.
-    #[error("{0}; send it again: it goes on where it stopped")]
+    /// Reading or writing the pack topic failed.
+    #[error("{0}; upload the model again to resume publishing")]
     Pulsar(#[from] TopicError),
-    /// Pulsar, while the catalogue was written.
-    #[error("{0}; send it again: it goes on where it stopped")]
+    /// Writing to the catalog topic failed.
+    #[error("{0}; upload the model again to resume publishing")]
     Write(#[from] NotWritten),
-    /// The catalogue has it, or will have it.
-    #[error("it is stored, and was not read back in time: it counts; look again later")]
+    #[error("the model version is stored and will be published, but was not read back in time; check again later")]
     NotReadBack,
 }
 
-/// What becomes of it.
+/// Whether a failed publication is worth retrying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// As it is it can never be published.
+    /// The same upload can never succeed.
     Refused,
-    /// It may be published later.
+    /// The same upload may succeed later.
     Later,
 }
 
 impl PublishError {
-    /// Names the reason, for metrics and programs.
+    /// Returns a machine-readable reason code, also used as a metric label.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Manifest(ManifestError::Unsigned) => "unsigned",
@@ -139,7 +119,7 @@ impl PublishError {
         }
     }
 
-    /// Whether it may be published later as it is.
+    /// Returns whether the error is transient or permanent.
     pub fn class(&self) -> Class {
         match self {
             Self::Busy

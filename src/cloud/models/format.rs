@@ -1,34 +1,32 @@
-//! Whether a file is what its manifest says it is.
+//! Checks that a model file has the format that its manifest declares.
 //!
-//! An ONNX model is one protobuf message, `ModelProto` of onnx.proto3: field 1 is `ir_version`, field 7 the graph. Only its
-//! outermost fields are walked through: a file that was cut off, or that is something else, is found out before a gateway
-//! fetches it; whether the graph can be run, a gateway finds out.
+//! An ONNX model is one protobuf message, `ModelProto` from onnx.proto3, with `ir_version` in field 1 and the graph in
+//! field 7. Only the top-level fields are parsed. That catches truncated or unrelated files before a gateway fetches
+//! them. Whether the graph can run is left to the gateway.
 
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 
 use tidegate_fleet::manifest::Format;
 
-/// `ModelProto.ir_version`.
+/// Protobuf field number of `ModelProto.ir_version`.
 const IR_VERSION: u64 = 1;
 
-/// `ModelProto.graph`.
+/// Protobuf field number of `ModelProto.graph`.
 const GRAPH: u64 = 7;
 
-/// Most outermost fields: a model has a dozen, and one each for its functions and metadata.
+/// Maximum number of top-level protobuf fields. A model has about a dozen, plus one per function and metadata entry.
 const FIELDS_MAX: usize = 100_000;
 
-/// Why it is not.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
-    /// It is something else, or not all of it is there.
-    #[error("the file is no ONNX model: {0}; publish the model itself, or say that its format is opaque")]
+    /// The file has another format or is truncated.
+    #[error("the file is not an ONNX model: {0}; publish the model file itself, or declare its format as opaque")]
     NotOnnx(&'static str),
-    /// The disk.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// Looks at `file`, of `size` bytes, from its beginning.
+/// Checks that `file`, which has `size` bytes, is in `format`. Reads from the start of the file.
 pub fn check(format: Format, file: impl Read + Seek, size: u64) -> Result<(), FormatError> {
     match format {
         Format::Opaque => Ok(()),
@@ -50,7 +48,7 @@ fn onnx(file: impl Read + Seek, size: u64) -> Result<(), FormatError> {
         }
         let tag = varint(&mut from, &mut at)?;
         let skipped = match (tag & 7, tag >> 3) {
-            (_, 0) => return Err(wrong("it is no protobuf message")),
+            (_, 0) => return Err(wrong("it is not a protobuf message")),
             (0, field) => {
                 let value = varint(&mut from, &mut at)?;
                 has_version |= field == IR_VERSION && value > 0;
@@ -63,22 +61,22 @@ fn onnx(file: impl Read + Seek, size: u64) -> Result<(), FormatError> {
                 length
             }
             (5, _) => 4,
-            _ => return Err(wrong("it is no protobuf message")),
+            _ => return Err(wrong("it is not a protobuf message")),
         };
-        at = at.checked_add(skipped).filter(|end| *end <= size).ok_or(wrong("it ends too early"))?;
-        from.seek_relative(i64::try_from(skipped).map_err(|_| wrong("it ends too early"))?)?;
+        at = at.checked_add(skipped).filter(|end| *end <= size).ok_or(wrong("it is truncated"))?;
+        from.seek_relative(i64::try_from(skipped).map_err(|_| wrong("it is truncated"))?)?;
     }
     Err(wrong("it has too many fields"))
 }
 
-/// Protobuf's: seven bits a byte, the lowest first.
+/// Reads a protobuf varint and advances `at` by its length.
 fn varint(from: &mut impl BufRead, at: &mut u64) -> Result<u64, FormatError> {
     let mut value = 0_u64;
     for shift in (0..64).step_by(7) {
         let mut byte = [0];
         match from.read_exact(&mut byte) {
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-                return Err(FormatError::NotOnnx("it ends too early"));
+                return Err(FormatError::NotOnnx("it is truncated"));
             }
             read => read?,
         }
@@ -88,7 +86,7 @@ fn varint(from: &mut impl BufRead, at: &mut u64) -> Result<u64, FormatError> {
             return Ok(value);
         }
     }
-    Err(FormatError::NotOnnx("it is no protobuf message"))
+    Err(FormatError::NotOnnx("it is not a protobuf message"))
 }
 
 #[cfg(test)]

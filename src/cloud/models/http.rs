@@ -1,8 +1,8 @@
-//! The part of the interface for operators that is about models.
+//! Serves the API routes for models.
 //!
-//! A version is answered when gateways can fetch it. 202: it is stored, and was not read back yet; 409: it does not fit what is
-//! published; 413, 422: it can never be taken, as it is; 503: send it again, it goes on where it stopped. What is done with a
-//! roll-out once it was ordered is under /v1/rollouts.
+//! An upload succeeds once gateways can fetch the version. 202 means stored but not yet read back, and 409 a conflict
+//! with a published version. 413 and 422 are permanent failures. After 503, uploading again resumes the publication.
+//! Once created, a model rollout is managed under `/v1/rollouts`.
 
 use bytes::Buf;
 use futures_util::Stream;
@@ -21,11 +21,10 @@ use crate::control::orders::OrderError;
 use tidegate_fleet::artefact::{KeyId, Mode, ModelAssigned};
 use tidegate_fleet::manifest::Name;
 
-/// Gateways that an answer names.
+/// Maximum number of gateway names listed in the response to an assignment.
 const NODES_SHOWN: usize = 100;
 
 impl Models {
-    /// Answers one request.
     pub(crate) async fn answer(&self, asked: &Asked<'_>, body: &[u8]) -> Result<Response, Problem> {
         self.expect_read().map_err(|e| problem(&e))?;
         match (asked.method, asked.path) {
@@ -62,35 +61,35 @@ impl Models {
         let order = order.of(model);
         let (is_new, warnings) = control.create(&order, by).await.map_err(orders::problem)?;
         let answer = serde_json::json!({ "rollout": control.rollout(&order.id, usize::MAX), "warnings": warnings });
-        let about = format!("roll-out {}: version {version}, {mode}", order.id);
+        let about = format!("rollout {}: version {version}, {mode}", order.id);
         Ok(done(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &answer, about))
     }
 
-    /// The version that an order names: published whole, and signed by a key that still counts.
+    /// Resolves a requested model version. It must be fully published, and its signing key must not be revoked.
     fn assigned(&self, name: &str, version: Option<u64>, mode: Mode) -> Result<ModelAssigned, OrderError> {
-        let trust = self.0.control.trust().map_err(|why| OrderError::Unavailable(format!("the catalogue {why}")))?;
+        let trust = self.0.control.trust().map_err(|why| OrderError::Unavailable(format!("the model catalog {why}")))?;
         let shared = self.lock();
         let none = || {
             OrderError::Unknown(format!(
-                "there is no model {name:?}; \"tidegate model list\" shows those that there are"
+                "there is no model {name:?}; \"tidegate model list\" shows the available ones"
             ))
         };
         let name = Name::parse(name).ok_or_else(none)?;
         let mut versions = shared.catalogue.versions(&name).ok_or_else(none)?;
         let found = match version {
             Some(version) => shared.catalogue.get(&name, version).ok_or_else(|| {
-                OrderError::Unknown(format!("version {version} of model {name} is not published, or forgotten"))
+                OrderError::Unknown(format!("version {version} of model {name} was never published or is no longer in the catalog"))
             })?,
-            // Whatever version it is that is not used any more.
+            // Any version will do for turning a model off.
             None if mode == Mode::Off => versions.next().ok_or_else(none)?,
-            None => return Err(OrderError::Refused("name the version".to_owned())),
+            None => return Err(OrderError::Refused("a model version is required unless the mode is off".to_owned())),
         };
         let is_revoked = KeyId::parse(&found.signer).is_ok_and(|id| trust.is_revoked(id));
         if is_revoked && mode != Mode::Off {
             let (version, signer) = (found.manifest.version, &found.signer);
             let text = format!(
-                "version {version} is signed by {signer}, which is revoked: gateways refuse it; sign its file with a higher version \
-                 and publish that, nothing of it travels again"
+                "version {version} is signed by the revoked key {signer}, so gateways reject it; sign its file with \
+                 a higher version and publish that (no data is transferred twice)"
             );
             return Err(OrderError::Refused(text));
         }
@@ -98,7 +97,7 @@ impl Models {
         Ok(ModelAssigned { name: name.clone(), version, digest, mode })
     }
 
-    /// Publishes the version that is sent.
+    /// Receives an uploaded model version and publishes it.
     pub(crate) async fn take_in<B: Buf>(
         &self,
         asked: &Asked<'_>,
@@ -108,7 +107,7 @@ impl Models {
         let full = |_| {
             let max = self.0.config.uploads_max;
             let text =
-                format!("{max} models are being taken in, which is the most (models.uploads_max); send it again later");
+                format!("the limit of {max} concurrent model uploads is reached (models.uploads_max); try again later");
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, text)
         };
         let _place = self.0.places.clone().try_acquire_owned().map_err(full)?;
@@ -125,7 +124,7 @@ impl Models {
                     _ => "broken-off",
                 };
                 self.0.meters.refused(code);
-                tracing::warn!(model = name, by, code, reason = %error, "a model was not published");
+                tracing::warn!(model = name, by, code, reason = %error, "an uploaded model was not published");
                 Err(match error {
                     UploadError::Publish(e) => problem(&e),
                     UploadError::Slow => Problem::new(StatusCode::REQUEST_TIMEOUT, error.to_string()),

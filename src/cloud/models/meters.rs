@@ -1,4 +1,4 @@
-//! Metrics of models.
+//! Defines the Prometheus metrics of model publishing.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -12,15 +12,15 @@ struct Reason {
 tidegate_common::metrics! {
     /// Metrics of the model catalog. Clones share their values.
     pub struct Meters {
-        pub published: Counter = "cloud_models_published", "Versions of models published by this process";
-        pub bytes: Counter = "cloud_models_pack_bytes", "Bytes of packs written by this process";
+        pub published: Counter = "cloud_models_published", "Model versions published by this process";
+        pub bytes: Counter = "cloud_models_pack_bytes", "Bytes of model packs written by this process";
         refused: Family<Reason, Counter> = "cloud_models_refused",
-            "Models that this process did not publish, by reason";
+            "Model versions that this process failed to publish, by reason";
     }
 }
 
 impl Meters {
-    /// One was not published.
+    /// Counts a failed publication.
     pub fn refused(&self, reason: &'static str) {
         self.refused.get_or_create(&Reason { reason }).inc();
     }

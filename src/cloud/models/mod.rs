@@ -1,18 +1,18 @@
-//! Models: what publishers send is verified, cut, and published to gateways as packs; the catalogue says which versions
-//! there are.
+//! Verifies uploaded models, splits them into chunks, and publishes them to gateways as packs. The catalog lists the
+//! published versions.
 //!
 //! ```text
 //!  updates ─┐
-//!  upload ──┴ disk ─► verify ──► cut ──► delta ◄── heads of earlier packs          every process
-//!  (http)             signature          │                                             ▲
-//!                     digest, format     ▼                                             │ reads
+//!  upload ──┴ disk ─► verify ──► chunk ──► delta ◄── headers of earlier packs      every process
+//!  (http)             signature            │                                           ▲
+//!                     digest, format       ▼                                           │ reads
 //!                                    models/pack-<name>-<version> ──► rollouts/models ─┘
-//!                                    one process at a time            the catalogue
+//!                                    one process at a time            the catalog
 //! ```
-//! A process keeps nothing that must survive it. A version is in the catalogue when all of its pack is stored, and whoever
-//! sent it is answered after that was read back. Until then its bytes are the sender's: whoever has no answer sends it again,
-//! to any process, and the publication goes on where the topic of its pack ends (`resume`). From then on the pack topics
-//! are where its bytes are; their namespace keeps them for ever.
+//! A process keeps no durable state. A version enters the catalog once its whole pack is stored, and the upload
+//! succeeds once that entry is read back. Until then the sender must keep the file and retry. It may retry on any
+//! process, and publishing resumes where the pack topic ends (`resume`). Afterward the pack topics hold the data, and
+//! their namespace retains it forever.
 
 mod catalogue;
 mod error;
@@ -45,16 +45,17 @@ use tidegate_config::cloud;
 use tidegate_fleet::manifest::Name;
 use tidegate_pulsar::names;
 
-/// Time for a message to be read back after it was stored, as in `control`.
+/// Time limit for reading a catalog entry back after writing it, the same as in `control`.
 const READ_BACK_MAX: Duration = Duration::from_secs(20);
 
-/// Turns of models: publications of one model come one after the other, and of so many models at once.
+/// Number of locks that serialize publications. Model names are hashed onto them, so up to this many models are
+/// published concurrently.
 const TURNS: usize = 16;
 
-/// Message property: names a message, so that who wrote it knows it when it is read.
+/// Message property with a random ID, by which the writer recognizes its message when reading it back.
 const ID: &str = "tg_id";
 
-/// What all parts share. Cheap to clone.
+/// Handle to the model catalog and publisher. Cheap to clone.
 #[derive(Clone)]
 pub struct Models(Arc<Inner>);
 
@@ -67,7 +68,7 @@ struct Inner {
     meters: Meters,
     state: Mutex<Shared>,
     catalogue: Writer,
-    /// Models that are being taken in.
+    /// Limits the number of concurrent uploads.
     places: Arc<Semaphore>,
     turns: [tokio::sync::Mutex<()>; TURNS],
 }
@@ -77,13 +78,13 @@ struct Shared {
     catalogue: Catalogue,
     is_read: bool,
     problem: Option<String>,
-    /// Who waits for what to be read back.
+    /// Callers waiting for their entry to be read back, by message ID.
     waiting: HashMap<String, oneshot::Sender<Result<Version, Void>>>,
-    /// What this process publishes.
+    /// Publications in progress in this process, by model.
     publishing: BTreeMap<Name, Publishing>,
 }
 
-/// How far a publication is.
+/// Progress of one publication, in messages.
 #[derive(Clone, Copy, Debug, Default)]
 struct Publishing {
     version: u64,
@@ -92,7 +93,7 @@ struct Publishing {
 }
 
 impl Models {
-    /// Begins to read the catalogue, until `tasks` stops.
+    /// Starts reading the catalog and consuming model updates, until `tasks` stops.
     pub fn start(
         tasks: &Tasks,
         config: &CloudConfig,
@@ -104,7 +105,7 @@ impl Models {
         let topic = names::catalogue_topic(&tenant);
         let stop = tasks.stopping();
         let (catalogue, work) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), stop.clone());
-        tasks.spawn_contained("catalogue of models", work);
+        tasks.spawn_contained("model catalog writer", work);
         let this = Self(Arc::new(Inner {
             control,
             places: Arc::new(Semaphore::new(config.models.uploads_max as usize)),
@@ -119,9 +120,9 @@ impl Models {
         }));
         let topics = names::results_topic(&this.0.tenant);
         let (results, work) = Writer::new(cluster.clone(), topics, clock.clone(), stop.clone());
-        tasks.spawn_contained("results of updates", work);
+        tasks.spawn_contained("model update results", work);
         let updates = updates::run(this.clone(), config.pulsar.subscription.clone(), results, stop.clone());
-        tasks.spawn_contained("updates of models", updates);
+        tasks.spawn_contained("model updates", updates);
         let reader = this.clone();
         let heard = move |heard| match heard {
             Heard::Message(entry) => reader.take(&entry),
@@ -131,7 +132,7 @@ impl Models {
             }
             Heard::Problem(why) => reader.problem(why),
         };
-        tasks.spawn_contained("catalogue reader", wire::follow(cluster, topic, stop.clone(), heard));
+        tasks.spawn_contained("model catalog reader", wire::follow(cluster, topic, stop.clone(), heard));
         Ok(this)
     }
 
@@ -141,9 +142,9 @@ impl Models {
 
     fn problem(&self, why: String) {
         let mut shared = self.lock();
-        // One line for each new reason: it is tried again every few seconds.
+        // Log each distinct reason once, because the reader retries every few seconds.
         if shared.problem.as_ref() != Some(&why) {
-            tracing::warn!(reason = why, "cannot read the catalogue of models; trying again");
+            tracing::warn!(reason = why, "cannot read the model catalog; retrying");
             shared.problem = Some(why);
         }
     }
@@ -153,14 +154,14 @@ impl Models {
         shared.problem = None;
         let taken = shared.catalogue.apply(entry.payload.as_deref().unwrap_or_default()).cloned();
         if let Err(reason) = &taken {
-            tracing::warn!(%reason, "an entry of the catalogue of models is passed over");
+            tracing::warn!(%reason, "skipping an entry of the model catalog");
         }
         if let Some(waiting) = entry.property(ID).and_then(|id| shared.waiting.remove(id)) {
             let _ = waiting.send(taken);
         }
     }
 
-    /// Whether the catalogue is known; what a half-read one says would be wrong.
+    /// Fails until the catalog topic has been read to its end, because a partial catalog would be wrong.
     fn expect_read(&self) -> Result<(), PublishError> {
         let shared = self.lock();
         match &shared.problem {
@@ -170,18 +171,18 @@ impl Models {
         }
     }
 
-    /// Appends to the catalogue and waits until it is read back: what it came to.
+    /// Appends an event to the catalog, waits until it is read back, and returns the published version.
     async fn append(&self, event: &catalogue::Event) -> Result<Version, PublishError> {
         let (ticket, (told, tells)) = (Ticket { models: self, id: random::hex16() }, oneshot::channel());
         self.lock().waiting.insert(ticket.id.clone(), told);
-        // Strings and numbers: cannot fail.
+        // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(event).unwrap_or_default().into();
         let message = Outgoing { key: "model".to_owned(), properties: vec![(ID, ticket.id.clone())], payload };
         let written = self.0.catalogue.write(message).await;
         if let Err(e @ NotWritten::No { .. }) = written {
             return Err(e.into());
         }
-        // Stored or not: if it is, it will be read.
+        // Even if the write's outcome is unknown, a stored event will be read back.
         match tokio::time::timeout(READ_BACK_MAX, tells).await {
             Ok(Ok(taken)) => Ok(taken?),
             _ => Err(written.err().map_or(PublishError::NotReadBack, PublishError::from)),
@@ -189,7 +190,7 @@ impl Models {
     }
 }
 
-/// The right to be told when a message is read back; given up when whoever waits does not wait any more.
+/// A registration for being notified when a catalog entry is read back. Unregisters on drop.
 struct Ticket<'m> {
     models: &'m Models,
     id: String,

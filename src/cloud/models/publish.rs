@@ -1,4 +1,4 @@
-//! From a file on this machine's disk to a version in the catalogue.
+//! Publishes a model file from the local disk: writes its pack and adds the version to the catalog.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -22,27 +22,27 @@ use tidegate_fleet::manifest::{Manifest, Signed};
 use tidegate_fleet::pack::{self, Body, HeadReader, PIECE_BYTES_MAX};
 use tidegate_pulsar::names;
 
-/// Earlier versions whose chunks do not travel again, besides the parent: each costs the reading of its head, and a gateway
-/// has the last one or two.
+/// Maximum number of earlier versions, besides the parent, whose chunks are reused. Each costs a read of its pack
+/// header, and a gateway keeps only the last one or two.
 const KEPT_MAX: usize = 8;
 
-/// Messages that are compressed ahead of being sent: 2 MiB at most.
+/// Number of messages compressed ahead of sending, which takes at most 2 MiB.
 const AHEAD: usize = 8;
 
-/// Messages of a topic that was begun which may be under way while they are read.
+/// Number of messages to prefetch when reading the pack of an interrupted publication.
 const PERMITS: u32 = 64;
 
-/// What a publication came to.
+/// The result of publishing a model version.
 #[derive(Debug)]
 pub struct Stored {
-    /// The version.
     pub version: Version,
-    /// It was published before.
+    /// Whether the same version had already been published.
     pub was_there: bool,
 }
 
 impl Models {
-    /// Whether a version may be published, before its file is looked at; `Some`: the same one is published.
+    /// Verifies a manifest before its file is read. Also returns the existing version if the same one is already
+    /// published.
     pub(super) fn judge(&self, manifest: &[u8]) -> Result<(Signed, Option<Stored>), PublishError> {
         self.expect_read()?;
         let trust = self.0.control.trust().map_err(PublishError::Catalogue)?;
@@ -55,15 +55,15 @@ impl Models {
         if let Some(Stored { version: known, .. }) = &there
             && KeyId::parse(&known.signer).is_ok_and(|id| trust.is_revoked(id))
         {
-            // Its pack has the manifest as it was signed then, and gateways read no other.
+            // The existing pack contains the manifest with the old signature, and gateways read only that one.
             let (name, version, signer) = (name.clone(), *version, known.signer.clone());
             return Err(PublishError::SignedBefore { name, version, signer });
         }
-        tracing::debug!(%name, version, is_there = there.is_some(), "a model's manifest is good");
+        tracing::debug!(%name, version, is_there = there.is_some(), "verified a model manifest");
         Ok((signed, there))
     }
 
-    /// The same version, if it is published; an error if it cannot be any more.
+    /// Returns the catalog entry if this exact version is published. Fails if the version number can no longer be used.
     fn published(&self, signed: &Signed) -> Result<Option<Stored>, PublishError> {
         let Manifest { name, version, .. } = signed.manifest();
         let shared = self.lock();
@@ -75,12 +75,12 @@ impl Models {
         }
     }
 
-    /// Publishes a version. Dropped half-way, what was written stays, and the same again goes on behind it.
+    /// Publishes a version. If this is canceled, the messages written so far remain, and a retry resumes after them.
     pub(super) async fn publish(&self, signed: Signed, file: File, by: &str) -> Result<Stored, PublishError> {
         let Manifest { name, version, size, format, .. } = signed.manifest().clone();
         let turn = usize::from(Hash::of(name.as_str().as_bytes()).bytes()[0]) % TURNS;
         let _turn = self.0.turns.get(turn).ok_or(PublishError::Busy)?.lock().await;
-        // Somebody may have published it while this one waited.
+        // Another request may have published the version while this one waited for the lock.
         if let Some(stored) = self.published(&signed)? {
             return Ok(stored);
         }
@@ -100,7 +100,7 @@ impl Models {
         let what = What::Published { manifest: signed.envelope().encode(), signer: signed.signer().to_string(), pack };
         let at_ms = u64::try_from(self.0.clock.unix_ms()).unwrap_or(0);
         let version = match self.append(&Event { at_ms, by: by.to_owned(), what }).await {
-            // Of two processes that append the same the first counts, for both.
+            // If two processes append the same version, the first entry counts as success for both.
             Err(PublishError::Void(Void::NotHigher { .. })) => match self.published(&signed)? {
                 Some(stored) => return Ok(stored),
                 None => return Err(PublishError::Busy),
@@ -109,11 +109,11 @@ impl Models {
         };
         self.0.meters.published.inc();
         let ms = begun.elapsed().as_millis();
-        tracing::info!(%name, version = version.manifest.version, by, bytes = pack.bytes, size, ms, "a model was published");
+        tracing::info!(%name, version = version.manifest.version, by, bytes = pack.bytes, size, ms, "published a model version");
         Ok(Stored { version, was_there: false })
     }
 
-    /// The indexes of earlier versions, from the heads of their packs.
+    /// Reads the chunk indexes of the delta base versions from their pack headers.
     async fn kept(&self, manifest: &Manifest) -> Result<Vec<Index>, PublishError> {
         let kept = self.lock().catalogue.kept(manifest, KEPT_MAX);
         let mut indexes = Vec::with_capacity(kept.len());
@@ -132,14 +132,14 @@ impl Models {
             read_all(&self.0.cluster, &topic, version.pack.heads, take).await?;
             match found.map(|head| head.index) {
                 Some(index) if Hash::of(&index.encode()) == version.pack.index => indexes.push(index),
-                // More travels, and that is all.
-                _ => tracing::error!(%name, version = number, topic, "the head of a pack is not what was published"),
+                // The only consequence is that more chunks are transferred.
+                _ => tracing::error!(%name, version = number, topic, "a model pack's header does not match the catalog; its chunks will not be reused"),
             }
         }
         Ok(indexes)
     }
 
-    /// Writes the pack's topic, from where it ends.
+    /// Writes the pack to its topic, resuming after any messages that are already there.
     async fn write_pack(
         &self,
         signed: &Signed,
@@ -154,16 +154,16 @@ impl Models {
             e => e.into(),
         })?;
         let Begun { next, bytes, base_ms, layout, .. } = self.begun(signed, cut, layout, &topic).await?;
-        // It is there: `begun` gives this one's where the topic has none.
+        // Always `Some`: `partial_pack` falls back to the new layout if the topic has none.
         let layout = Arc::new(layout.ok_or(PublishError::Busy)?);
         if next > 0 {
-            tracing::info!(%name, version, place = next, of = layout.places(), "a publication goes on where it broke off");
+            tracing::info!(%name, version, place = next, of = layout.places(), "resuming an interrupted model publication");
         }
         let base_ms = base_ms.unwrap_or_else(|| u64::try_from(self.0.clock.unix_ms()).unwrap_or(0));
         let head = layout.head(signed);
         let (made, mut ready) = mpsc::channel(AHEAD);
         let (making, whole) = (layout.clone(), head);
-        // Ends by itself when nobody takes what it makes.
+        // The task exits when the receiver is dropped.
         let maker = tokio::task::spawn_blocking(move || make(&making, &whole, next, &file, &made));
         let (mut place, mut sent) = (next, bytes);
         while let Some(payload) = ready.recv().await {
@@ -190,7 +190,8 @@ impl Models {
         })
     }
 
-    /// What the pack's topic holds already. The only producer asks, so nothing comes after it.
+    /// Reads what the pack's topic already holds. The caller is the exclusive producer, so the topic cannot grow
+    /// meanwhile.
     async fn begun(&self, signed: &Signed, cut: &Cut, layout: Layout, topic: &str) -> Result<Begun, PublishError> {
         let trust: Trust = self.0.control.trust().map_err(PublishError::Catalogue)?;
         let Manifest { name, version, .. } = signed.manifest();
@@ -214,7 +215,7 @@ impl Models {
         if begun.layout.is_none() {
             let head = layout.head(signed);
             if !begun.parts.iter().zip(&head).all(|(there, own)| there == own) {
-                return Err(other("its head broke off".to_owned()));
+                return Err(other("its pack header is incomplete and differs from this one".to_owned()));
             }
             begun.layout = Some(layout);
         }
@@ -222,7 +223,7 @@ impl Models {
     }
 }
 
-/// Makes the messages from place `next` on, until nobody takes them.
+/// Encodes the pack's messages from position `next` on, and stops early if the receiver is dropped.
 fn make(layout: &Layout, head: &[Vec<u8>], next: u32, file: &File, made: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
     let pieces = (layout.heads..).zip(&layout.pieces);
     for message in head.iter().skip(next as usize) {
@@ -244,14 +245,14 @@ fn make(layout: &Layout, head: &[Vec<u8>], next: u32, file: &File, made: &mpsc::
     Ok(())
 }
 
-/// Runs `work` where it may take its time.
+/// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, PublishError> + Send + 'static,
 ) -> Result<T, PublishError> {
     tokio::task::spawn_blocking(work).await.map_err(|e| PublishError::Disk(io::Error::other(e)))?
 }
 
-/// A publication that answers tell of, until it is over.
+/// Makes a publication's progress visible in the API until it is dropped.
 struct Shown<'m> {
     models: &'m Models,
     manifest: &'m Manifest,

@@ -1,7 +1,7 @@
-//! What a pack's topic holds already, of a publication that broke off: whether it can go on, and where. [pure]
+//! Checks whether an interrupted publication can be resumed from the contents of its pack topic, and where. [pure]
 //!
-//! The head says how the rest was laid out, so who goes on needs nothing but the file and what is in the topic: the pieces
-//! that are there are proven against the file's chunks, and the next ones follow from the same layout.
+//! The pack header describes the layout, so resuming needs only the file and the topic. Existing pieces are verified
+//! against the file's chunks, and the remaining ones follow from the same layout.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,12 @@ use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::Signed;
 use tidegate_fleet::pack::{self, Body, Head, HeadReader};
 
-/// See the module.
+/// Validates the messages of a partial pack against the model file being published.
 pub struct Resume<'p> {
     signed: &'p Signed,
     cut: &'p Cut,
     trust: &'p Trust,
-    /// Versions whose packs are complete.
+    /// The model's versions whose packs are complete.
     published: &'p BTreeSet<u64>,
     head: HeadReader,
     parts: Vec<Vec<u8>>,
@@ -28,23 +28,23 @@ pub struct Resume<'p> {
     base_ms: Option<u64>,
 }
 
-/// How a pack goes on.
+/// The stored part of a pack, and the point at which to resume it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Begun {
-    /// The first place that is lacking.
+    /// Position of the first missing message.
     pub next: u32,
-    /// Bytes of those that are there.
+    /// Total size of the stored messages, in bytes.
     pub bytes: u64,
-    /// Publish time of place 0; `None`: nothing is there.
+    /// Publish time of the first message, or `None` if the topic is empty.
     pub base_ms: Option<u64>,
-    /// How the pack is laid out, if its head says so.
+    /// The pack's layout, if its header is complete.
     pub layout: Option<Layout>,
-    /// Parts of a head that is not whole.
+    /// The stored messages of an incomplete header.
     pub parts: Vec<Vec<u8>>,
 }
 
 impl<'p> Resume<'p> {
-    /// Of the pack of `signed`, whose file is cut as `cut`.
+    /// Creates a validator for the pack of `signed`, whose file has the chunks in `cut`.
     pub fn new(signed: &'p Signed, cut: &'p Cut, trust: &'p Trust, published: &'p BTreeSet<u64>) -> Self {
         Self {
             signed,
@@ -61,11 +61,11 @@ impl<'p> Resume<'p> {
         }
     }
 
-    /// Takes the next message that is there; the error says why the pack cannot be this one's.
+    /// Validates the next stored message. The error explains why the pack belongs to a different publication.
     pub fn take(&mut self, bytes: &[u8], published_ms: u64) -> Result<(), String> {
         let message = pack::decode(bytes).map_err(|e| e.to_string())?;
         if message.place != self.next || *self.places.get_or_insert(message.places) != message.places {
-            return Err(format!("it has place {} of {} where {} is due", message.place, message.places, self.next));
+            return Err(format!("its pack has message {} of {} where message {} was expected", message.place, message.places, self.next));
         }
         match message.body {
             Body::Head(part) if self.layout.is_none() => {
@@ -77,14 +77,14 @@ impl<'p> Resume<'p> {
                 }
             }
             Body::Piece(piece) => {
-                let layout = self.layout.as_ref().ok_or("it has a piece before the end of its head")?;
+                let layout = self.layout.as_ref().ok_or("its pack has a piece before the end of the header")?;
                 let wanted = layout.pieces.get((message.place - layout.heads.min(message.place)) as usize);
                 let wanted: Vec<Hash> = wanted.into_iter().flatten().map(|chunk| chunk.hash).collect();
                 if !piece.chunks().map(|(hash, _)| hash).eq(wanted) {
-                    return Err(format!("the piece at place {} has other chunks than its head says", message.place));
+                    return Err(format!("the piece at position {} has other chunks than the pack header lists", message.place));
                 }
             }
-            Body::Head(_) => return Err("it has two heads".to_owned()),
+            Body::Head(_) => return Err("its pack has two headers".to_owned()),
         }
         self.base_ms.get_or_insert(published_ms.saturating_sub(u64::from(message.place)));
         self.next += 1;
@@ -93,14 +93,14 @@ impl<'p> Resume<'p> {
     }
 
     fn layout_of(&self, head: &Head, places: u32) -> Result<Layout, String> {
-        let other = || "it was begun with another file or manifest".to_owned();
+        let other = || "it was started with another file or manifest".to_owned();
         let begun = Signed::verify(&head.manifest, self.trust).map_err(|e| e.to_string())?;
         if begun.digest() != self.signed.digest() || head.index.fits(self.signed.manifest()).is_err() {
             return Err(other());
         }
         let cut = self.cut.chunks.iter().map(|chunk| (chunk.hash, chunk.length));
         if !head.index.entries().iter().map(|entry| (entry.hash, entry.length)).eq(cut) {
-            return Err("it was cut in another way".to_owned());
+            return Err("it split the file into different chunks".to_owned());
         }
         let own = self.signed.manifest().version;
         let is_there = |version: u64| version == own || self.published.contains(&version);
@@ -108,10 +108,10 @@ impl<'p> Resume<'p> {
             return Err(format!("it needs the pack of version {}, which is not published", pack.version));
         }
         let layout = Layout::again(&head.index).filter(|layout| layout.places() == places);
-        layout.ok_or_else(|| "its head does not say where all of its chunks are".to_owned())
+        layout.ok_or_else(|| "its pack header does not locate all chunks".to_owned())
     }
 
-    /// After the last message that is there.
+    /// Returns the resume point, after all stored messages have been validated.
     pub fn begun(self) -> Begun {
         let Self { next, bytes, base_ms, layout, parts, .. } = self;
         Begun { next, bytes, base_ms, layout, parts }
@@ -136,8 +136,8 @@ mod tests {
     }
 
     fn trust(n: u8) -> Trust {
-        let artefact_keys = vec![key(n).public().to_string()];
-        Trust::new(&Downlink { artefact_keys, ..Downlink::default() }).unwrap()
+        let artifact_keys = vec![key(n).public().to_string()];
+        Trust::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap()
     }
 
     struct Version {
@@ -168,7 +168,7 @@ mod tests {
         Version { signed, cut, layout, messages }
     }
 
-    /// What is there of `there`, in the eyes of who publishes `of`.
+    /// Returns how much of `there` the publisher of `of` can reuse.
     fn resumed(of: &Version, there: &[Vec<u8>], trust: &Trust, published: &[u64]) -> Result<Begun, String> {
         let published = published.iter().copied().collect();
         let mut resume = Resume::new(&of.signed, &of.cut, trust, &published);
@@ -190,13 +190,13 @@ mod tests {
     }
 
     proptest! {
-        /// Wherever it broke off: the same publisher goes on behind it, with the layout of whoever began.
+        /// The same publisher resumes after an interruption at any point, keeping the original layout.
         #[test]
         fn a_publication_goes_on_wherever_it_broke_off(seed: u64, length in 1_usize..20_000, at: prop::sample::Index) {
             let bytes = file(seed, length);
             let first = version(1, &bytes[..length / 2 + 1], &[]);
             let began = version(2, &bytes, &[&first.layout.index]);
-            // Who goes on knows of no earlier version, and would lay it out in another way.
+            // The resuming publisher knows no earlier version and would choose a different layout.
             let goes_on = version(2, &bytes, &[]);
             let there = at.index(began.messages.len() + 1);
             let begun = resumed(&goes_on, &began.messages[..there], &trust(1), &[1]).unwrap();
@@ -206,7 +206,7 @@ mod tests {
             prop_assert_eq!(begun.layout, (there > 0).then_some(began.layout));
         }
 
-        /// Whatever was changed in it: it is not taken for this one's, or the change is in what was read as it is.
+        /// Modified messages are rejected unless the change leaves the decoded content intact.
         #[test]
         fn what_is_not_this_one_s_is_not_gone_on_with(seed: u64, at: prop::sample::Index, bit in 0..8_u32) {
             let began = version(2, &file(seed, 5_000), &[]);
@@ -222,7 +222,7 @@ mod tests {
             }
             match resumed(&began, &there, &trust(1), &[]) {
                 Err(_) => {}
-                // Compressed bytes have some bits to spare; what they hold is what it was.
+                // Compressed data has unused bits that do not affect the content.
                 Ok(begun) => prop_assert_eq!(begun.layout, Some(began.layout)),
             }
         }
@@ -239,7 +239,7 @@ mod tests {
         assert!(resumed(&other, whole, &trust(1), &[1]).unwrap_err().contains("another file"));
         assert!(resumed(&began, whole, &trust(2), &[1]).unwrap_err().contains("signed by"));
         assert!(resumed(&began, whole, &trust(1), &[]).unwrap_err().contains("version 1, which is not published"));
-        assert!(resumed(&began, &whole[1..], &trust(1), &[1]).unwrap_err().contains("where 0 is due"));
+        assert!(resumed(&began, &whole[1..], &trust(1), &[1]).unwrap_err().contains("where message 0 was expected"));
         let twice = [&whole[..], &whole[whole.len() - 1..]].concat();
         assert!(resumed(&began, &twice, &trust(1), &[1]).is_err());
         assert!(resumed(&began, &[b"x".to_vec()], &trust(1), &[1]).is_err());

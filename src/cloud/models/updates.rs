@@ -1,13 +1,13 @@
-//! Models that training pipelines send to the topic of updates, by any Pulsar client.
+//! Publishes models that training pipelines send to the updates topic with any Pulsar client.
 //!
 //! ```text
-//! properties   tg_update: names the update      tg_part: 0 …      tg_parts: how many there are
-//! part 0       the signed manifest              part 1 …          the file, one piece after the other
-//! or part 0 alone, with tg_url: where the file is, within models.sources
+//! properties   tg_update: name of the update    tg_part: 0 …      tg_parts: number of parts
+//! part 0       the signed manifest              part 1 …          the file, in order
+//! or only part 0, with tg_url: the file's location, within models.sources
 //! ```
-//! One process at a time has the subscription. What became of an update is told in the topic of results, in the log and in the
-//! metrics, and then its messages are acknowledged: a process that dies before has them sent again, to the next one.
-//! Gateways cannot write there.
+//! One process at a time holds the subscription. It reports each update's result in the results topic, the log and the
+//! metrics, and only then acknowledges the messages. If it crashes earlier, Pulsar redelivers them to the next process.
+//! Gateways cannot write to this topic.
 
 mod desk;
 mod source;
@@ -29,7 +29,7 @@ use self::source::SourceError;
 use super::publish::Stored;
 use super::upload::nameless;
 use super::{Class, Models, PublishError};
-use crate::control::wire::{Consumer, Outgoing, Place, TopicError, Writer};
+use crate::control::wire::{Consumer, Outgoing, Position as TopicPosition, TopicError, Writer};
 use crate::unpack;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::backoff::Backoff;
@@ -37,35 +37,34 @@ use tidegate_common::sys::random;
 use tidegate_fleet::manifest::Signed;
 use tidegate_pulsar::names;
 
-/// Message property: names the update that a part belongs to.
+/// Message property with the name of the update that a part belongs to.
 pub const UPDATE: &str = "tg_update";
-/// Message property: which part it is, from 0.
+/// Message property with the zero-based index of the part.
 pub const PART: &str = "tg_part";
-/// Message property: how many parts there are.
+/// Message property with the total number of parts.
 pub const PARTS: &str = "tg_parts";
-/// Message property of part 0: where the file is.
+/// Message property of part 0 with the URL of the model file.
 pub const URL: &str = "tg_url";
 
-/// Messages that the broker may send ahead: of at most 5 MiB each.
+/// Number of messages that the broker may prefetch, each up to 5 MiB.
 const PERMITS: u32 = 8;
 
-/// How often it looks for updates of which nothing comes any more.
+/// Interval between checks for updates that have timed out.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// Tries to fetch what an update names, a minute in all: others wait behind it.
+/// Number of attempts to fetch an update's URL. They take about a minute in total, during which other updates wait.
 const FETCH_TRIES: u32 = 10;
 
-/// One line in the log for the same reason in this time.
+/// Minimum interval between log lines with the same failure reason.
 const LINE_EVERY: Duration = Duration::from_secs(60);
 
-/// Why an update is not published.
 #[derive(Debug, thiserror::Error)]
 enum Refused {
     #[error("{0}")]
     Message(String),
-    #[error("parts of it are missing; send all of it again, under another name")]
+    #[error("parts of the model update are missing; send the whole update again under a new name")]
     Gap,
-    #[error("nothing more came of it; send all of it again, under another name")]
+    #[error("the remaining parts of the model update did not arrive; send the whole update again under a new name")]
     Silent,
     #[error(transparent)]
     Source(#[from] SourceError),
@@ -86,14 +85,14 @@ impl Refused {
     }
 }
 
-/// An update that is being taken in.
+/// A model update whose parts are being received into a temporary file.
 struct Taking {
     signed: Signed,
     file: File,
     bytes: u64,
 }
 
-/// Takes updates until `stop`.
+/// Consumes and publishes model updates until `stop` is canceled.
 pub async fn run(models: Models, subscription: String, results: Writer, stop: CancellationToken) {
     let mut backoff = Backoff::default();
     let mut told: Option<(String, Instant)> = None;
@@ -107,16 +106,17 @@ pub async fn run(models: Models, subscription: String, results: Writer, stop: Ca
         };
         let session = Box::pin(session.run(&subscription, &mut backoff));
         let Some(ended) = stop.run_until_cancelled(session).await else { return };
-        let why = ended.map_or_else(|e| e.to_string(), |()| "the broker has ended it".to_owned());
+        let why = ended.map_or_else(|e| e.to_string(), |()| "the broker closed the subscription".to_owned());
         if told.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LINE_EVERY) {
-            tracing::warn!(reason = why, "cannot take updates of models; trying again");
+            tracing::warn!(reason = why, "cannot consume model updates; retrying");
             told = Some((why, Instant::now()));
         }
         stop.run_until_cancelled(backoff.wait()).await;
     }
 }
 
-/// One consumer's life. What was taken in goes with it: the broker sends again what was not acknowledged.
+/// State of one subscription. Partial updates are dropped with it, because the broker redelivers their unacknowledged
+/// messages.
 struct Session {
     models: Models,
     results: Writer,
@@ -138,19 +138,19 @@ impl Session {
         let inner = &self.models.0;
         let topic = names::updates_topic(&inner.tenant);
         let (mut consumer, pump) = Consumer::open(&inner.cluster, &topic, subscribe, PERMITS).await?;
-        // Whatever ends the connection: what is being published is published to its end. In a place of its own: all that it may have to
-        // hold is too much for the stack of a thread.
+        // `join` lets a running publication finish even if the connection ends. Boxed because the future is too large
+        // for a thread's stack.
         let (ended, ()) = tokio::join!(pump.run(), Box::pin(self.take_all(&mut consumer, backoff)));
         ended
     }
 
-    /// Until the connection has ended.
+    /// Handles entries and timeouts until the connection ends.
     async fn take_all(&mut self, consumer: &mut Consumer, backoff: &mut Backoff) {
         loop {
             match timeout(LOOK_EVERY, consumer.next()).await {
                 Err(_) => {}
                 Ok(None) => return,
-                Ok(Some((Place { ledger, entry }, payload))) => {
+                Ok(Some((TopicPosition { ledger, entry }, payload))) => {
                     backoff.reset();
                     self.entry(Entry { ledger, entry }, payload).await;
                 }
@@ -159,12 +159,12 @@ impl Session {
                 self.refuse(&update, &Refused::Silent).await;
             }
             if let Some(Entry { ledger, entry }) = self.desk.acknowledge() {
-                consumer.acknowledge(Place { ledger, entry }).await;
+                consumer.acknowledge(TopicPosition { ledger, entry }).await;
             }
         }
     }
 
-    /// All messages of an entry.
+    /// Handles every message of one entry.
     async fn entry(&mut self, at: Entry, payload: Result<Payload, Unreadable>) {
         match payload.and_then(unpack::messages) {
             Ok(messages) => {
@@ -244,7 +244,7 @@ impl Session {
                 Ok(())
             }
             _ => {
-                let text = format!("an update has its file in parts 1 and on, or is one part with the property {URL}");
+                let text = format!("a model update needs either the file in parts 1 and up, or a single part with the property {URL}");
                 Err(Refused::Message(text))
             }
         }
@@ -259,16 +259,16 @@ impl Session {
             let fetched = fetched.map_err(|e| PublishError::Disk(std::io::Error::other(e)))?;
             match fetched {
                 Err(SourceError::Unreachable { url, why }) if n < FETCH_TRIES => {
-                    tracing::info!(url, why, "cannot fetch a model; trying again");
+                    tracing::info!(url, why, "cannot fetch a model file; retrying");
                     backoff.wait().await;
                 }
                 fetched => return Ok(fetched?),
             }
         }
-        Err(Refused::Gap) // the loop has returned
+        Err(Refused::Gap) // unreachable: the loop always returns
     }
 
-    /// Publishes what is all here; whatever may pass is waited for.
+    /// Publishes a completely received update, retrying on transient errors.
     async fn publish(&mut self, update: &str, signed: Signed, file: File) -> Result<(), Refused> {
         let by = format!("updates ({})", signed.signer());
         let file = &file;
@@ -282,7 +282,7 @@ impl Session {
         Ok(())
     }
 
-    /// Does something again and again until it is done, or refused.
+    /// Repeats `attempt` with backoff until it succeeds or fails permanently.
     async fn later<T, F: Future<Output = Result<T, PublishError>>>(
         &self,
         attempt: impl Fn() -> F,
@@ -293,7 +293,7 @@ impl Session {
                 Err(e) if e.class() == Class::Later => {
                     let why = e.to_string();
                     if told.as_ref() != Some(&why) {
-                        tracing::warn!(reason = why, "cannot publish an update now; trying again");
+                        tracing::warn!(reason = why, "cannot publish a model update; retrying");
                         told = Some(why);
                     }
                     backoff.wait().await;
@@ -321,7 +321,7 @@ impl Session {
         let manifest = taking.as_ref().map(|taking| taking.signed.manifest());
         let (code, reason) = (refused.code(), refused.to_string());
         self.models.0.meters.refused(code);
-        tracing::warn!(update, code, reason, "an update of a model was refused");
+        tracing::warn!(update, code, reason, "rejected a model update");
         let result = json!({
             "update": update,
             "outcome": "refused",
@@ -334,7 +334,8 @@ impl Session {
         self.tell(update, result).await;
     }
 
-    /// Told before it is acknowledged; a broker that does not take it now will have it all told again.
+    /// Writes an update's result before the update is acknowledged. If the write never succeeds, the update is
+    /// redelivered and reported again.
     async fn tell(&self, update: &str, result: serde_json::Value) {
         let key = if update.is_empty() { "unknown" } else { update };
         let payload = result.to_string().into_bytes().into();
@@ -344,7 +345,7 @@ impl Session {
             if self.stop.is_cancelled() {
                 return std::future::pending().await;
             }
-            tracing::warn!(reason = %e, "cannot tell what became of an update; trying again");
+            tracing::warn!(reason = %e, "cannot write the result of a model update; retrying");
             backoff.wait().await;
         }
     }

@@ -1,4 +1,4 @@
-//! A model as it comes in: the signed manifest on the first line, then the file, onto the disk.
+//! Receives a model upload: the signed manifest on the first line, followed by the file, which is streamed to disk.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -13,38 +13,33 @@ use super::PublishError;
 use tidegate_common::sys::random;
 use tidegate_fleet::manifest::ENVELOPE_BYTES_MAX;
 
-/// Nothing comes for so long: the sender is gone.
+/// Time without data after which an upload is abandoned.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// Time for all of it: a gibibyte at 300 KB/s.
+/// Time limit for a whole upload, enough for 1 GiB at 300 KB/s.
 const ALL_MAX: Duration = Duration::from_secs(3600);
 
-/// What is read on of a model that is refused, so that its sender, who may look for the answer only after the last byte, gets
-/// the reason and not a broken connection.
+/// Maximum number of bytes to read and discard from a rejected upload. A client that reads the response only after
+/// sending then sees the reason instead of a broken connection.
 const DRAIN_BYTES_MAX: u64 = 64 << 20;
 const DRAIN_MAX: Duration = Duration::from_secs(10);
 
-/// Why there is no file.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
-    /// The body.
-    #[error("the body broke off: {0}; send it again")]
+    #[error("the model upload was interrupted: {0}; upload it again")]
     Broken(String),
-    /// The body comes too slowly.
-    #[error("nothing came for {} s, or all of it took more than {} s; send it again", IDLE_MAX.as_secs(), ALL_MAX.as_secs())]
+    #[error("the model upload stalled for {} s or took more than {} s in total; upload it again", IDLE_MAX.as_secs(), ALL_MAX.as_secs())]
     Slow,
-    /// There is no first line.
     #[error(
-        "the body does not begin with a line of at most {ENVELOPE_BYTES_MAX} bytes with the signed manifest, before the \
-         file; \"tidegate model publish\" sends both"
+        "the request body must start with the signed manifest on one line of at most {ENVELOPE_BYTES_MAX} bytes, \
+         followed by the file; use \"tidegate model publish\""
     )]
     NoManifest,
-    /// It cannot be published.
     #[error(transparent)]
     Publish(#[from] PublishError),
 }
 
-/// A body that is being read.
+/// Reader for the body of a model upload.
 pub struct Incoming<S> {
     body: Pin<Box<S>>,
     ahead: Bytes,
@@ -57,12 +52,11 @@ where
     B: Buf,
     E: std::fmt::Display,
 {
-    /// Nothing was read yet.
     pub fn new(body: S) -> Self {
         Self { body: Box::pin(body), ahead: Bytes::new(), begun: Instant::now() }
     }
 
-    /// The next bytes; `None`: that was all.
+    /// Returns the next bytes of the body, or `None` at its end.
     async fn next(&mut self) -> Result<Option<Bytes>, UploadError> {
         if self.ahead.has_remaining() {
             return Ok(Some(std::mem::take(&mut self.ahead)));
@@ -76,7 +70,7 @@ where
         }
     }
 
-    /// The first line, without its end.
+    /// Reads the first line, which holds the manifest, and returns it without the newline.
     pub async fn manifest(&mut self) -> Result<Vec<u8>, UploadError> {
         let mut line = Vec::new();
         while let Some(mut chunk) = self.next().await? {
@@ -95,7 +89,7 @@ where
         Err(UploadError::NoManifest)
     }
 
-    /// The rest, which must be of `size` bytes, in a file without a name in `dir`.
+    /// Streams the rest of the body, which must have `size` bytes, into an anonymous file in `dir`.
     pub async fn file(&mut self, size: u64, dir: &Path) -> Result<File, UploadError> {
         let mut file = nameless(dir).map_err(PublishError::from)?;
         let mut found = 0;
@@ -104,7 +98,7 @@ where
             if found > size {
                 return Err(PublishError::Size { found, size }.into());
             }
-            // A slow disk must not hold up others.
+            // Write on the blocking pool, so that a slow disk does not stall other tasks.
             let written = tokio::task::spawn_blocking(move || file.write_all(&chunk).map(|()| file)).await;
             file = written.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(PublishError::from)?;
         }
@@ -114,7 +108,7 @@ where
         Ok(file)
     }
 
-    /// Reads on for a while, and forgets it.
+    /// Discards the rest of the body, up to a size and time limit.
     pub async fn drain(&mut self) {
         let mut left = DRAIN_BYTES_MAX;
         let drained = async {
@@ -129,7 +123,8 @@ where
     }
 }
 
-/// A file in `dir`, which is made if need be, that is gone with whoever has it open, however that ends.
+/// Creates an unlinked temporary file in `dir`, creating `dir` if needed. The file disappears when it is closed, even
+/// after a crash.
 pub(super) fn nameless(dir: &Path) -> io::Result<File> {
     std::fs::create_dir_all(dir)?;
     let path = dir.join(format!("taking-in-{}", random::hex16()));

@@ -1,4 +1,4 @@
-//! What answers tell of models.
+//! Builds the API's JSON responses for models.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,6 @@ use tidegate_fleet::artefact::{Digest, KeyId};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Name};
 
-/// A version.
 #[derive(Serialize)]
 struct VersionView {
     name: Name,
@@ -21,14 +20,14 @@ struct VersionView {
     format: Format,
     size: u64,
     blake3: Hash,
-    /// How an assignment names it.
+    /// SHA-256 of the manifest, by which assignments refer to this version.
     sha256: Digest,
     #[serde(skip_serializing_if = "Option::is_none")]
     parent: Option<u64>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     metadata: BTreeMap<String, String>,
     signer: String,
-    /// The key is not trusted any more: gateways refuse it.
+    /// Whether the signing key is revoked, so that gateways reject this version.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     revoked: bool,
     by: String,
@@ -44,7 +43,7 @@ struct PackView {
 }
 
 impl Models {
-    /// The newest version of each model after `after`, and where the next page begins.
+    /// Returns a page with the newest version of each model after `after`, and the cursor for the next page.
     pub(super) fn list(&self, after: Option<&str>, limit: usize) -> Value {
         let shared = self.lock();
         let mut found = shared.catalogue.models(after);
@@ -58,7 +57,7 @@ impl Models {
         json!({ "items": items, "next": next })
     }
 
-    /// All that is known of a model; `None`: there is none of this name.
+    /// Returns a model's versions and publishing progress, or `None` if the model is unknown.
     pub(super) fn show(&self, name: &Name) -> Option<Value> {
         let shared = self.lock();
         let publishing = shared.publishing.get(name);
@@ -72,7 +71,7 @@ impl Models {
         Some(json!({ "name": name, "highest": highest, "publishing": publishing, "versions": versions }))
     }
 
-    /// What a publication came to.
+    /// Returns the response body for a published version.
     pub(super) fn stored(&self, stored: &Stored) -> Value {
         serde_json::to_value(self.view(&stored.version)).unwrap_or_default()
     }

@@ -1,4 +1,5 @@
-//! The part of the interface for operators that is about replays; `/trigger/consume` is the same for scripts, without a body.
+//! Replay routes of the operator API. `/trigger/consume` is an equivalent for scripts that takes query parameters
+//! instead of a body.
 
 use std::time::Duration;
 
@@ -13,14 +14,12 @@ use crate::api::answer::{About, Problem, done, json};
 use crate::api::{Asked, nothing_there};
 use crate::control::http::{read, unknown};
 
-/// When it may be worth another try while as many run as may.
+/// `Retry-After` value of the response that rejects a replay because too many are running.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// The path of replays.
 const PATH: &str = "/v1/replays";
 
 impl Replays {
-    /// Answers one request.
     pub(crate) fn answer(&self, asked: &Asked<'_>, body: &[u8]) -> Result<Response, Problem> {
         let by = asked.by;
         match (asked.method, asked.path) {
@@ -35,13 +34,13 @@ impl Replays {
             ("DELETE", ["replays", id]) => self.stop(id),
             ("POST", ["trigger", _]) => {
                 let own = |name| asked.query.get(name).map(str::to_owned);
-                let wrong = |_| Problem::new(StatusCode::BAD_REQUEST, "partition is no number from 0");
+                let wrong = |_| Problem::new(StatusCode::BAD_REQUEST, "the query parameter `partition` must be a non-negative integer");
                 let partition = own("partition").map(|text| text.parse()).transpose().map_err(wrong)?;
                 let order = Order { topic: own("topic"), partition, target: own("target"), ..Order::default() };
                 self.order(&order, by, StatusCode::ACCEPTED)
             }
             ("DELETE", ["trigger", _]) => {
-                let missing = || Problem::new(StatusCode::BAD_REQUEST, "name it: ?id=…, as GET lists it");
+                let missing = || Problem::new(StatusCode::BAD_REQUEST, "the replay ID is missing; add ?id=… with an ID from the GET response");
                 self.stop(asked.query.get("id").ok_or_else(missing)?)
             }
             _ => Err(nothing_there(asked)),
@@ -53,7 +52,7 @@ impl Replays {
         let plan = order.plan(&self.0.tenant, &lanes);
         let plan = plan.map_err(|why| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why))?;
         let full = || {
-            let text = format!("{} replays run, which is the limit; wait, or stop one", super::RUNNING_MAX);
+            let text = format!("the limit of {} running replays is reached; wait for one to finish, or stop one", super::RUNNING_MAX);
             Problem::too_many(text, RETRY_AFTER)
         };
         let (job, download) = self.begin(plan, by).ok_or_else(full)?;
@@ -81,11 +80,11 @@ impl Replays {
 
     fn named(&self, id: &str) -> Result<std::sync::Arc<Job>, Problem> {
         self.find(id)
-            .ok_or_else(|| unknown(format!("there is no replay {id:?}: GET {PATH} lists those of this process")))
+            .ok_or_else(|| unknown(format!("replay {id:?} does not exist; GET {PATH} lists the replays of this process")))
     }
 }
 
-/// For the record of orders.
+/// Returns a summary of the replay for the operator log.
 fn about(job: &Job) -> String {
     format!("replay {} of {}", job.id, job.plan.topic)
 }
@@ -109,7 +108,7 @@ mod tests {
         assert!(answer.extensions().get::<About>().is_some_and(|about| about.0.contains(&id)));
     }
 
-    /// Nothing of them has run when the fifth comes: that needs no broker.
+    /// No replay has run yet when the fifth is requested, so the test needs no broker.
     #[tokio::test]
     async fn four_run_at_a_time_and_one_that_is_over_makes_room() {
         let replays = Replays::new(&Tasks::new(), &CloudConfig::default(), &Clock::system()).unwrap();

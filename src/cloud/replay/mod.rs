@@ -1,11 +1,11 @@
-//! Replays: what a topic still holds is read once more, and counted, downloaded, or copied to another topic.
+//! Replays events that a Pulsar topic still holds, and counts them, downloads them or copies them to another topic.
 //!
 //! ```text
-//! order ─► plan ─► run: partition after partition ─► unpack ─► filter ─► target: nowhere, a download, a topic
+//! request ─► plan ─► read each partition ─► unpack ─► filter ─► target: count, download or topic
 //! ```
-//! A replay reads with a subscription of its own that ends with it, and acknowledges nothing: who consumes live notices it only by
-//! what it takes of the broker, which is bounded by its rate and by how many run. It lives in this process alone; when that ends,
-//! the replay can be ordered again from the place that was told.
+//! A replay reads through its own temporary subscription and acknowledges nothing. Its only effect on live consumers is
+//! broker load, which is bounded by its rate and by the number of running replays. Replays are not persisted. After a
+//! restart, request the replay again from its last reported position.
 
 pub mod http;
 mod order;
@@ -23,23 +23,23 @@ use tokio_util::sync::CancellationToken;
 use self::order::{Plan, Target};
 use self::run::{Failure, Run};
 use self::target::{Copier, PIECES_MAX, Sink};
-use super::control::wire::{Cluster, Place, TopicError};
+use super::control::wire::{Cluster, Position, TopicError};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 
-/// Replays that run at a time, paused ones included.
+/// Maximum number of concurrent replays, including paused ones. Bounds the load on the broker.
 const RUNNING_MAX: usize = 4;
 
-/// Replays that are listed, those that are over included.
+/// Maximum number of replays in the list, including finished ones.
 const KEPT_MAX: usize = 100;
 
-/// A download: pieces of its body.
+/// Receiver for the chunks of a download's response body.
 pub type Download = mpsc::Receiver<Result<Bytes, std::io::Error>>;
 
-/// All replays of this process. Cheap to clone.
+/// Registry of the running and recently finished replays of this process. Cheap to clone.
 #[derive(Clone)]
 pub struct Replays(Arc<Inner>);
 
@@ -52,7 +52,7 @@ struct Inner {
     jobs: Mutex<VecDeque<Arc<Job>>>,
 }
 
-/// One replay.
+/// State of one replay, shared between its task and the API.
 pub struct Job {
     id: String,
     plan: Plan,
@@ -63,12 +63,11 @@ pub struct Job {
     progress: Mutex<Progress>,
 }
 
-/// How far it is.
 #[derive(Clone, Debug, Default)]
 struct Progress {
     partition: Option<u32>,
-    /// Everything up to this entry is where it is to go.
-    at: Option<Place>,
+    /// Last entry up to which all events have reached the target.
+    at: Option<Position>,
     read: u64,
     events: u64,
     bytes: u64,
@@ -77,25 +76,26 @@ struct Progress {
     ended: Option<(&'static str, i64)>,
 }
 
-/// A replay, as the interface shows it.
+/// JSON representation of a replay in the API.
 #[derive(Debug, Serialize)]
 pub struct View {
     id: String,
-    /// `running`, `paused`, `done`, `stopped` or `failed`.
+    /// One of `running`, `paused`, `done`, `stopped` or `failed`.
     state: &'static str,
     topic: String,
-    /// The partition that is being read.
+    /// Index of the partition that is being read.
     partition: Option<u32>,
-    /// Everything up to this entry of it is where it is to go: `from` it another replay can go on.
+    /// Last entry (`ledger:entry`) up to which all events have reached the target. Pass it as `from` to continue in a
+    /// new replay.
     at: Option<String>,
     target: String,
-    /// Events within the times.
+    /// Number of events read within the requested range.
     read: u64,
-    /// Those of them that the filters left.
+    /// Number of events that matched the filters.
     events: u64,
-    /// Bytes of their data.
+    /// Total payload size of the matching events, in bytes.
     bytes: u64,
-    /// Entries that could not be read and were passed over.
+    /// Number of entries that were skipped because they could not be decoded.
     unreadable: u64,
     problem: Option<String>,
     by: String,
@@ -117,7 +117,7 @@ impl Job {
     }
 
     async fn resumed(&self) {
-        // The sender is this job's own, so it is there.
+        // Cannot fail: this job owns the sender.
         let _ = self.paused.subscribe().wait_for(|is_paused| !is_paused).await;
     }
 
@@ -153,7 +153,6 @@ impl Job {
 }
 
 impl Replays {
-    /// None runs yet. All end with `tasks`.
     pub fn new(tasks: &Tasks, config: &CloudConfig, clock: &Clock) -> Result<Self, TopicError> {
         Ok(Self(Arc::new(Inner {
             cluster: Cluster::of(&config.pulsar)?,
@@ -169,7 +168,7 @@ impl Replays {
         self.0.jobs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a replay, unless as many run as may.
+    /// Starts a replay, or returns `None` if [`RUNNING_MAX`] replays are already running.
     fn begin(&self, plan: Plan, by: &str) -> Option<(Arc<Job>, Option<Download>)> {
         let mut jobs = self.jobs();
         if jobs.iter().filter(|job| !job.is_over()).count() >= RUNNING_MAX {
@@ -213,7 +212,7 @@ impl Replays {
         self.jobs().iter().find(|job| job.id == id).cloned()
     }
 
-    /// The newest first.
+    /// Returns all listed replays, newest first.
     fn list(&self) -> Vec<View> {
         self.jobs().iter().rev().map(|job| job.view()).collect()
     }
@@ -230,12 +229,12 @@ async fn carry_out(mut run: Run) {
     };
     let (id, by) = (&job.id, &job.by);
     job.change(|progress| {
-        tracing::info!(replay = id, by, events = progress.events, problem, "a replay is {state}");
+        tracing::info!(replay = id, by, events = progress.events, problem, "replay ended with state {state}");
         (progress.ended, progress.problem) = (Some((state, clock.unix_ms())), problem.clone());
     });
     if state != "done" {
-        let why = problem.unwrap_or_else(|| "it was stopped".to_owned());
-        // Whoever does not read is not waited for once the process ends.
+        let why = problem.unwrap_or_else(|| "the replay was stopped".to_owned());
+        // The timeout keeps a client that has stopped reading from blocking shutdown.
         let _ = tokio::time::timeout(std::time::Duration::from_secs(5), run.sink.break_off(&why)).await;
     }
 }

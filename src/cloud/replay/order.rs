@@ -1,100 +1,95 @@
-//! What a replay is asked for, and what that means. [pure]
+//! Validates a replay request and turns it into a [`ReplayPlan`]. [pure]
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use crate::control::wire::Place;
+use crate::control::wire::Position;
 use crate::stream::Filter;
 use tidegate_common::event::Timestamp;
 use tidegate_pulsar::names;
 
-/// Events a second when nothing else is said: little beside what a broker gives to those who consume live.
+/// Default replay rate in events per second. It is small compared with the traffic that a broker serves to live
+/// consumers.
 const RATE: u32 = 10_000;
 
-/// The most that can be asked for.
+/// Highest rate that a replay may request, in events per second.
 const RATE_MAX: u32 = 1_000_000;
 
-/// An order, as it is sent.
+/// Body of a request to start a replay, before validation.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Order {
-    /// A lane …
+    /// Lane to replay. Mutually exclusive with `topic`.
     pub lane: Option<String>,
-    /// … or any topic.
+    /// Topic to replay. Mutually exclusive with `lane`.
     pub topic: Option<String>,
-    /// One partition of it.
+    /// Restricts the replay to one partition.
     pub partition: Option<u32>,
-    /// From when, or after which entry.
+    /// Start of the range: a timestamp, or an entry (`ledger:entry`, exclusive).
     pub from: Option<String>,
-    /// Until when, or with which entry it ends.
+    /// End of the range: a timestamp, or an entry (`ledger:entry`, inclusive).
     pub to: Option<String>,
-    /// Only events of this gateway.
+    /// Selects only events from the gateway with this node ID.
     pub node: Option<String>,
-    /// Only events of this device.
     pub device: Option<String>,
-    /// Only events of this type.
     #[serde(rename = "type")]
     pub ty: Option<String>,
-    /// Only events whose data has these values there.
+    /// Selects only events whose data has the given value at each path.
     #[serde(rename = "where")]
     pub conditions: BTreeMap<String, String>,
-    /// `count`, `download`, or a topic.
+    /// Destination of the events: `count` (the default), `download`, or a topic name.
     pub target: Option<String>,
-    /// Most events that are read in a second.
+    /// Maximum number of events to read per second.
     pub rate: Option<u32>,
 }
 
-/// One end of what is read.
+/// Start or end of the range that a replay reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bound {
-    /// As far as there is something.
+    /// Unbounded: the first or last entry of the topic.
     Open,
-    /// A time of publication, in ms since 1970.
+    /// A publish time, in milliseconds since the Unix epoch.
     Time(i64),
-    /// An entry: what is read begins after it, or ends with it.
-    Place(Place),
+    /// An entry ID. Exclusive as a start, inclusive as an end.
+    Position(Position),
 }
 
-/// Where events go.
+/// Destination of the replayed events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Nowhere.
+    /// Events are only counted.
     Count,
-    /// To whoever gave the order.
+    /// Events are streamed to the client in the HTTP response.
     Download,
-    /// To this topic.
+    /// Events are copied to the named topic.
     Topic(String),
 }
 
-/// An order that can be carried out.
+/// A validated [`ReplayRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Its whole name.
+    /// Fully qualified name of the source topic.
     pub topic: String,
-    /// One partition alone.
+    /// Partition to read, or `None` for all partitions.
     pub partition: Option<u32>,
-    /// Where it begins.
     pub from: Bound,
-    /// Where it ends.
     pub to: Bound,
-    /// Which events.
     pub filter: Filter,
-    /// Where they go.
     pub target: Target,
-    /// Most events that are read in a second.
+    /// Maximum number of events to read per second.
     pub rate: u32,
 }
 
 impl Plan {
-    /// What the topic is called in lines: its lane, if it is one.
+    /// Returns the last part of the topic name, which is used as the lane in NDJSON output.
     pub fn lane(&self) -> &str {
         self.topic.rsplit('/').next().unwrap_or_default()
     }
 }
 
 impl Order {
-    /// What is to be done; or why not, for whoever asked. `lanes`: those that there are.
+    /// Validates the request against the configured `lanes`. The error is a message for the client.
     pub fn plan(&self, tenant: &str, lanes: &[&str]) -> Result<Plan, String> {
         let topic = self.source(tenant, lanes)?;
         let own = |text: &Option<String>| text.as_deref().map(Into::into);
@@ -105,13 +100,13 @@ impl Order {
         }
         let rate = self.rate.unwrap_or(RATE);
         if !(1..=RATE_MAX).contains(&rate) {
-            return Err(format!("rate is {rate}; write a number of events from 1 to {RATE_MAX}"));
+            return Err(format!("the replay rate {rate} is out of range; use 1 to {RATE_MAX} events per second"));
         }
         let (from, to) = (bound(self.from.as_deref())?, bound(self.to.as_deref())?);
         if let (Bound::Time(from), Bound::Time(to)) = (from, to)
             && from >= to
         {
-            return Err("from is not before to: there is nothing between them".to_owned());
+            return Err("the time range is empty: `from` must be earlier than `to`".to_owned());
         }
         let target = match self.target.as_deref() {
             None | Some("count") => Target::Count,
@@ -124,15 +119,15 @@ impl Order {
     fn source(&self, tenant: &str, lanes: &[&str]) -> Result<String, String> {
         let known = || lanes.join(", ");
         match (&self.lane, &self.topic) {
-            (Some(_), Some(_)) => Err("a replay has a lane or a topic, not both".to_owned()),
+            (Some(_), Some(_)) => Err("specify either a lane or a topic to replay, not both".to_owned()),
             (None, Some(topic)) if topic.contains('/') => whole_name(topic),
             (Some(lane), None) | (None, Some(lane)) => match lanes.contains(&lane.as_str()) {
                 true => Ok(names::lane_topic(tenant, lane)),
-                false => Err(format!("there is no lane {lane:?}; there are {}", known())),
+                false => Err(format!("lane {lane:?} does not exist; use one of: {}", known())),
             },
             (None, None) => match lanes {
                 [lane] => Ok(names::lane_topic(tenant, lane)),
-                _ => Err(format!("name the lane; there are {}", known())),
+                _ => Err(format!("the lane to replay is missing; use one of: {}", known())),
             },
         }
     }
@@ -142,34 +137,36 @@ fn bound(text: Option<&str>) -> Result<Bound, String> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(Bound::Open) };
     let place = || {
         let (ledger, entry) = text.split_once(':')?;
-        Some(Place { ledger: ledger.parse().ok()?, entry: entry.parse().ok()? })
+        Some(Position { ledger: ledger.parse().ok()?, entry: entry.parse().ok()? })
     };
     if let Some(place) = place() {
-        return Ok(Bound::Place(place));
+        return Ok(Bound::Position(place));
     }
-    let time = Timestamp::parse(text).map_err(|e| format!("{e}; or an entry, such as 1042:17"))?;
+    let time = Timestamp::parse(text).map_err(|e| format!("{e}, or use an entry ID such as 1042:17"))?;
     Ok(Bound::Time(time.unix_ms()))
 }
 
-/// `persistent://tenant/namespace/topic`, which may be written without its beginning.
+/// Normalizes a topic name to `persistent://tenant/namespace/topic`. The scheme is optional in the input.
 fn whole_name(name: &str) -> Result<String, String> {
     let short = name.strip_prefix("persistent://").unwrap_or(name);
     let is_part = |part: &str| !part.is_empty() && part.chars().all(|c| !c.is_whitespace() && !c.is_control());
     if short.split('/').count() != 3 || !short.split('/').all(is_part) || short.contains("://") {
-        return Err(format!("{name:?} is no topic: write persistent://tenant/namespace/name"));
+        return Err(format!("{name:?} is not a valid topic name; use persistent://tenant/namespace/name"));
     }
     Ok(format!("persistent://{short}"))
 }
 
-/// The cloud would take events that come to a lane once more for duplicates, and say so in the audit; whoever else reads the lane
-/// would get them again; and what gateways and the cloud believe is in the other namespaces.
+/// Validates the target topic, which must be outside Tidegate's own namespaces.
+///
+/// Events copied into a lane would show up as duplicates in the audit and reach the lane's other consumers twice. The
+/// other namespaces hold the control state of the gateways and the cloud.
 fn target(name: &str, tenant: &str, source: &str) -> Result<String, String> {
     let topic = whole_name(name)?;
     let ours = [names::TELEMETRY, names::CONTROL, names::REPORTS, names::ROLLOUTS, names::MODELS];
     if ours.iter().any(|namespace| topic.starts_with(&format!("persistent://{tenant}/{namespace}/"))) {
         return Err(format!(
-            "{topic} is a topic of Tidegate's own, where a replay would be counted as duplicates or do harm; name one in another \
-             namespace, such as persistent://{tenant}/replays/name"
+            "cannot replay into Tidegate's own topic {topic}, where events would count as duplicates or corrupt \
+             state; use another namespace, such as persistent://{tenant}/replays/name"
         ));
     }
     if topic == source {
@@ -194,7 +191,7 @@ mod tests {
         .unwrap();
         assert_eq!((made.topic.as_str(), made.lane()), ("persistent://t/telemetry/alarms", "alarms"));
         assert_eq!(made.from, Bound::Time(1_769_860_800_000));
-        assert_eq!(made.to, Bound::Place(Place { ledger: 7, entry: 9 }));
+        assert_eq!(made.to, Bound::Position(Position { ledger: 7, entry: 9 }));
         assert_eq!((made.filter.data.len(), made.target, made.rate), (1, Target::Download, RATE));
         let short = plan(r#"{"topic":"a/b/c","target":"persistent://t/replays/x"}"#).unwrap();
         assert_eq!(short.topic, "persistent://a/b/c");
@@ -211,12 +208,12 @@ mod tests {
             (r#"{"topic":"non-persistent://a/b/c"}"#, "persistent://tenant"),
             (r#"{"topic":"a/b"}"#, "persistent://tenant"),
             (r#"{"lane":"alarms","from":"yesterday"}"#, "1042:17"),
-            (r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"2026-01-31T12:00:00Z"}"#, "nothing between"),
-            (r#"{"lane":"alarms","rate":0}"#, "from 1 to"),
+            (r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"2026-01-31T12:00:00Z"}"#, "range is empty"),
+            (r#"{"lane":"alarms","rate":0}"#, "use 1 to"),
             (r#"{"lane":"alarms","target":"t/telemetry/telemetry"}"#, "t/replays"),
             (r#"{"lane":"alarms","target":"persistent://t/rollouts/config"}"#, "t/replays"),
             (r#"{"topic":"a/b/c","target":"a/b/c"}"#, "itself"),
-            (r#"{"lane":"alarms","where":{"x":"1"}}"#, "no path"),
+            (r#"{"lane":"alarms","where":{"x":"1"}}"#, "invalid JSON path"),
             (r#"{"line":"alarms"}"#, "unknown field"),
         ] {
             let error = plan(json).unwrap_err();

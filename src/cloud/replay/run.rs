@@ -1,8 +1,8 @@
-//! One replay: partition after partition, entry after entry, at its pace, until its end.
+//! Runs one replay: reads each partition in order, at a limited rate, up to the end of the requested range.
 //!
-//! A time is when the sender says that it sent an event to Pulsar, and senders' clocks differ: the broker finds the beginning by a
-//! search that believes them to be in order. So reading begins somewhat earlier than was asked for and ends when only later ones
-//! come, and each event's own time decides.
+//! Publish times come from the producers' clocks, which differ, but the broker's search by time assumes that they are
+//! in order. Reading therefore starts somewhat before the requested time and continues until only later entries arrive.
+//! Each entry is then filtered by its own publish time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::order::{Bound, Plan};
 use super::target::Sink;
 use super::{Job, Progress};
-use crate::control::wire::{Cluster, Part, Place, Start, TopicError};
+use crate::control::wire::{Cluster, Part, Position, Start, TopicError};
 use crate::line::{self, Attributes};
 use crate::stream::Seen;
 use crate::unpack;
@@ -21,75 +21,70 @@ use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_pulsar::names;
 
-/// How far senders' clocks may be apart, for a part that is given by times.
+/// Assumed maximum difference between producers' clocks. A time range is widened by this much when reading.
 const SKEW_MS: i64 = 300_000;
 
-/// So many entries in a row that were sent after the end show that it is reached. Fewer can be those of one gateway whose clock is ahead.
+/// Number of consecutive entries published after the end time that stop the replay. A shorter run may come from one
+/// gateway whose clock is ahead.
 const LATE_MAX: u32 = 5000;
 
-/// After so many events, or so long, it is made sure that they are where they are to go: from there a replay can go on.
+/// Number of events after which the target is flushed and the resume position advances. [`FLUSH_INTERVAL`] does the
+/// same by time.
 const SETTLE_EVENTS: u64 = 1000;
 const SETTLE_AFTER: Duration = Duration::from_secs(2);
 
-/// Attempts without a single entry after which a replay gives up: some three minutes.
+/// Number of retries without progress after which a replay fails. With backoff, they take about three minutes.
 const TRIES: u32 = 20;
 
-/// Why a replay has ended early.
+/// Error that ends a replay early.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// What is read.
-    #[error("cannot read it: {0}")]
+    #[error("cannot read the source topic: {0}")]
     Source(TopicError),
-    /// Where it goes.
-    #[error("cannot write to the target: {0}; what was written is there up to the place that is told")]
+    #[error("cannot write to the target topic: {0}; resume from the replay's reported position, up to which all events \
+         were written")]
     Target(TopicError),
-    /// Nobody takes the download any more.
-    #[error("the download was broken off by its reader")]
+    #[error("the client closed the download")]
     Left,
-    /// It cannot be done.
     #[error("{0}")]
     Order(String),
 }
 
-/// Reads what `job` says into `sink`.
+/// Task that reads the range planned in `job` and writes the matching events to `sink`.
 pub struct Run {
-    /// Whose progress is told.
     pub job: Arc<Job>,
-    /// Where the topic is.
     pub cluster: Cluster,
-    /// Tells how long ago a time was.
     pub clock: Clock,
-    /// Where events go.
     pub sink: Sink,
 }
 
-/// How far a partition is.
+/// Read position within one partition, kept across reconnects.
 #[derive(Default)]
 struct At {
-    last: Option<Place>,
-    /// The last entry that there was at the beginning: what comes later is not a part of it.
-    end: Option<Place>,
+    last: Option<Position>,
+    /// Last entry of the partition when it was first opened. Later entries are not replayed.
+    end: Option<Position>,
     is_open: bool,
-    /// What was told when everything so far was known to be where it is to go.
+    /// Progress at the last flush, restored if writing to the target fails.
     settled: Progress,
 }
 
 impl Run {
-    /// To the end.
+    /// Replays all selected partitions, one after another.
     pub async fn run(&mut self) -> Result<(), Failure> {
         let job = self.job.clone();
         let plan = &job.plan;
         let partitions = self.cluster.partitions(&plan.topic).await.map_err(Failure::Source)?;
-        let has_place = matches!(plan.from, Bound::Place(_)) || matches!(plan.to, Bound::Place(_));
+        let has_place = matches!(plan.from, Bound::Position(_)) || matches!(plan.to, Bound::Position(_));
         let indexes = match (plan.partition, partitions) {
             (None, 0) => return self.partition(plan.topic.clone()).await,
             (None, _) if has_place => {
-                return Err(Failure::Order("an entry is one of one partition: name the partition".to_owned()));
+                return Err(Failure::Order("an entry ID is only meaningful within one partition; specify the partition".to_owned()));
             }
             (None, _) => 0..partitions,
             (Some(index), _) if index < partitions => index..index + 1,
             (Some(index), _) => {
-                return Err(Failure::Order(format!("{} has no partition {index}, but {partitions}", plan.topic)));
+                return Err(Failure::Order(format!("topic {} has no partition {index}: its partition count is {partitions}", plan.topic)));
             }
         };
         for index in indexes {
@@ -112,7 +107,7 @@ impl Run {
                 Err(Failure::Source(e)) if tries < TRIES => e,
                 Err(Failure::Target(e)) if tries < TRIES && self.sink.may_recover(&e) => {
                     self.sink.reopen();
-                    // What came after that may be there or not: it is written once more.
+                    // Events after the last flush may not have been stored, so write them again.
                     at.last = at.settled.at;
                     self.job.change(|progress| *progress = at.settled.clone());
                     e
@@ -121,17 +116,18 @@ impl Run {
             };
             tries = if at.last > furthest { 0 } else { tries + 1 };
             furthest = furthest.max(at.last);
-            self.job.change(|progress| progress.problem = Some(format!("{error}; trying again")));
+            self.job.change(|progress| progress.problem = Some(format!("{error}; retrying")));
             backoff.wait().await;
         }
     }
 
-    /// One connection. `true`: that was all; `false`: it was paused in between, and goes on with a new one.
+    /// Reads the partition over one connection. Returns `true` at the end of the range, or `false` after a pause, which
+    /// requires a new connection.
     async fn session(&mut self, topic: &str, at: &mut At) -> Result<bool, Failure> {
         let job = self.job.clone();
         let plan = &job.plan;
         let after = match plan.from {
-            Bound::Place(place) => at.last.max(Some(place)),
+            Bound::Position(place) => at.last.max(Some(place)),
             _ => at.last,
         };
         let start = match (after, plan.from) {
@@ -156,7 +152,7 @@ impl Run {
                 continue;
             }
             let is_over = match plan.to {
-                Bound::Place(end) => place > end,
+                Bound::Position(end) => place > end,
                 Bound::Time(to) => entry.as_ref().is_ok_and(|entry| is_past(to, published_ms(entry), &mut late)),
                 Bound::Open => false,
             };
@@ -192,7 +188,7 @@ impl Run {
         Ok(())
     }
 
-    /// Gives what is wanted of an entry to the sink; how many messages were looked at.
+    /// Writes the matching messages of an entry to the sink, and returns how many count against the rate limit.
     async fn entry(&mut self, plan: &Plan, entry: Result<Payload, Unreadable>) -> Result<u64, Failure> {
         if let Ok(entry) = &entry {
             let at = published_ms(entry);
@@ -205,7 +201,7 @@ impl Run {
         let messages = match entry.and_then(unpack::messages) {
             Ok(messages) => messages,
             Err(error) => {
-                tracing::warn!(topic = plan.topic, %error, "a replay passes over an entry that cannot be read");
+                tracing::warn!(topic = plan.topic, %error, "replay skipped an unreadable entry");
                 self.job.change(|progress| progress.unreadable += 1);
                 return Ok(1);
             }
@@ -228,7 +224,7 @@ impl Run {
     }
 }
 
-/// Writes the line of `message`; `false`: it is not wanted.
+/// Writes `message` to `line` as NDJSON and returns whether it matches the plan's filter.
 fn write_if_wanted(line: &mut Vec<u8>, plan: &Plan, message: &Payload) -> bool {
     let attributes = Attributes::of(message);
     let (stream, seq) = attributes.position().unzip();
@@ -242,7 +238,8 @@ fn write_if_wanted(line: &mut Vec<u8>, plan: &Plan, message: &Payload) -> bool {
     })
 }
 
-/// Whether nothing from before `to` is to be expected any more, by an entry of this time and `late` ones before it.
+/// Returns whether the replay is safely past the end time `to`. `late` counts consecutive entries beyond `to` plus the
+/// allowed clock skew.
 fn is_past(to: i64, published_ms: i64, late: &mut u32) -> bool {
     *late = if published_ms >= to.saturating_add(SKEW_MS) { *late + 1 } else { 0 };
     *late > LATE_MAX
@@ -252,7 +249,7 @@ fn published_ms(entry: &Payload) -> i64 {
     i64::try_from(entry.metadata.publish_time).unwrap_or(i64::MAX)
 }
 
-/// Keeps to a rate over the whole; what was slow is made good for at most a second.
+/// Limits the average read rate. After a slow period, catches up on at most one second's worth of events.
 struct Pace {
     each: Duration,
     due: Instant,

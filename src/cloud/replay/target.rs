@@ -1,4 +1,4 @@
-//! Where the events of a replay go.
+//! Writes replayed events to their destination: a counter, a download or another topic.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,30 +14,30 @@ use crate::control::wire::{Bulk, Cluster, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_pulsar::{murmur, names};
 
-/// Lines that go to a download in one piece.
+/// Size in bytes at which buffered lines are sent to the client as one chunk.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Pieces that wait for a download; the replay waits behind them.
+/// Maximum number of download chunks queued for the client. A full queue blocks the replay.
 pub const PIECES_MAX: usize = 4;
 
-/// A connection to a target that was not used for so long is not used again: brokers give up one that does not answer their pings.
+/// Idle time after which a producer connection is replaced, because brokers close connections that do not answer their
+/// pings.
 const IDLE_MAX: Duration = Duration::from_secs(20);
 
-/// Pieces of a download, and what broke it off.
+/// Sender for the chunks of a download. Sending an error aborts the response.
 pub type Pieces = mpsc::Sender<Result<Bytes, io::Error>>;
 
-/// Takes events.
+/// Writer for the [`Target`](super::Target) of a replay.
 pub enum Sink {
-    /// They are only counted.
+    /// Discards the events, for replays that only count.
     Nowhere,
-    /// Lines for whoever gave the order.
+    /// Streams NDJSON lines to the client that requested the replay.
     Download { lines: Vec<u8>, out: Pieces },
-    /// Copies.
     Topic(Box<Copier>),
 }
 
 impl Sink {
-    /// Takes an event: `line` with its line break, and the message as it was.
+    /// Writes one event, given both as a newline-terminated `line` and as the original `message`.
     pub async fn take(&mut self, line: &[u8], message: Payload) -> Result<(), Failure> {
         match self {
             Self::Nowhere => {}
@@ -52,7 +52,7 @@ impl Sink {
         Ok(())
     }
 
-    /// Returns when everything that was taken is where it is to go.
+    /// Waits until all events written so far have reached the target.
     pub async fn settle(&mut self) -> Result<(), Failure> {
         match self {
             Self::Nowhere => Ok(()),
@@ -64,44 +64,45 @@ impl Sink {
         }
     }
 
-    /// Whether another try is worth it after this failure: a topic that never let us write is named wrongly, most likely.
+    /// Returns whether `failure` is worth a retry. If the target topic has never been opened, its name is probably
+    /// wrong.
     pub fn may_recover(&self, failure: &TopicError) -> bool {
         matches!(self, Self::Topic(copier) if copier.has_opened) && !failure.is_forbidden()
     }
 
-    /// Writes with new connections from now on. What was not settled may be there or not.
+    /// Drops the producers so that the next write reconnects. Unflushed events may or may not have been stored.
     pub fn reopen(&mut self) {
         if let Self::Topic(copier) = self {
             copier.producers.clear();
         }
     }
 
-    /// Lets a download end so that nobody takes it for whole.
+    /// Aborts a download with an error, so that the client cannot mistake it for a complete one.
     pub async fn break_off(self, why: &str) {
         if let Self::Download { out, .. } = self {
-            // An error says that nobody reads any more.
+            // Sending fails only if the client is already gone.
             let _ = out.send(Err(io::Error::other(why.to_owned()))).await;
         }
     }
 }
 
-/// Writes to a topic what was in another one: key, properties, event time and data stay; a property says which replay it was.
+/// Copies messages to another topic. Preserves key, properties, event time and payload, and adds a property with the
+/// replay ID.
 pub struct Copier {
     cluster: Cluster,
     clock: Clock,
     topic: String,
     replay: String,
-    /// Unknown until the first event comes.
+    /// Partition count of the target topic, looked up on the first write.
     partitions: Option<u32>,
     producers: BTreeMap<u32, (Bulk, Instant)>,
-    /// The topic is there, and lets us write.
+    /// Whether a producer was ever opened, which proves that the topic exists and is writable.
     has_opened: bool,
-    /// Events without a key take turns.
+    /// Round-robin counter that spreads messages without a key over the partitions.
     turn: u32,
 }
 
 impl Copier {
-    /// To `topic`, for `replay`.
     pub fn new(cluster: Cluster, clock: Clock, topic: String, replay: String) -> Self {
         let producers = BTreeMap::new();
         Self { cluster, clock, topic, replay, partitions: None, producers, has_opened: false, turn: 0 }

@@ -1,34 +1,35 @@
-//! One thing that a node is to run, and what it ran well before. [pure]
+//! Tracks one target of a node (its document or a model), together with the last one that ran successfully. [pure]
 
 use super::event::{NodeReport, Verdict};
 
-/// See the module. It is the node's from the number of one assignment until that of the next that changes it.
+/// A node's current target and its fallback. A target is valid from the assignment that set it until the next one that
+/// changes it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Course<T> {
     pub target: T,
-    /// The assignment that brought it; 0: none.
+    /// Number of the assignment that set the target, or 0 if there was none.
     pub since: u64,
-    /// What the node said of it.
+    /// The node's verdict on the current target.
     pub verdict: Option<Verdict>,
-    /// What it ran well last, before, and from which number to which it was assigned.
+    /// The last earlier target that succeeded, with the first and last assignment number that carried it.
     good: (u64, u64, T),
-    /// What was assigned before, from which number to which, while nobody knows what became of it: the node was away.
+    /// An earlier target without a verdict because the node was offline, with its first and last assignment number.
     unknown: Option<(u64, u64, T)>,
 }
 
 impl<T: Clone + Default> Course<T> {
-    /// What the node goes back to: the last that it ran well, or was to run and has never spoken of; nothing that failed here.
+    /// Returns the target to revert to: the last one that succeeded or still has no verdict, never one that failed.
     pub fn base(&self) -> T {
         self.unknown.as_ref().unwrap_or(&self.good).2.clone()
     }
 
-    /// What it ran well last, before, if that was assigned with this number; `None`: with any.
+    /// Returns the last earlier target that succeeded. With `number`, returns it only if that assignment carried it.
     pub fn ran_well(&self, number: Option<u64>) -> Option<&T> {
         let (from, to, target) = &self.good;
         number.is_none_or(|number| (*from..=*to).contains(&number)).then_some(target)
     }
 
-    /// What was assigned until now, lastly with number `until`, is one of the past.
+    /// Switches to `target` as of assignment `since`. `until` is the last assignment that carried the previous target.
     pub fn begin(&mut self, until: u64, since: u64, target: T) {
         let before = std::mem::replace(&mut self.target, target);
         match self.verdict.take() {
@@ -39,7 +40,7 @@ impl<T: Clone + Default> Course<T> {
         self.since = since;
     }
 
-    /// Whether the node, whose assignment has the number `now`, has not said as much.
+    /// Returns whether `report` would change this history. `now` is the node's current assignment number.
     pub fn is_news(&self, now: u64, report: &NodeReport, concerns: impl Fn(&T) -> bool) -> bool {
         match &self.unknown {
             Some((from, to, target)) if (*from..=*to).contains(&report.number) && concerns(target) => true,
@@ -47,7 +48,7 @@ impl<T: Clone + Default> Course<T> {
         }
     }
 
-    /// The node speaks of it, or of the one before.
+    /// Records a verdict on the current or the previous target.
     pub fn hear(&mut self, now: u64, report: &NodeReport, concerns: impl Fn(&T) -> bool) {
         if self.is_of(now, report) {
             if concerns(&self.target) {

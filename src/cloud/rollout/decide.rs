@@ -1,4 +1,4 @@
-//! What the controller appends next. [pure]
+//! Decides which events the controller appends to the rollout log next. [pure]
 
 use super::event::{RolloutId, What};
 use super::fold::Rollouts;
@@ -7,19 +7,20 @@ use super::waves::Rollout;
 use super::{ALL_PPM, DRAFT_MS_MAX, OnFailure, UnixMs};
 
 impl Rollouts {
-    /// Decisions that are due, at most one for each roll-out. They count once they are read back.
+    /// Returns the decisions that are due, at most one per rollout. They take effect once they are read back from the
+    /// log.
     pub fn decide(&self, now_ms: UnixMs) -> Vec<What> {
         let one = |(id, rollout): (&RolloutId, &Rollout)| match rollout.stage {
             Stage::Running => decide_one(id, rollout, now_ms),
             _ if draft_ends_ms(rollout) <= now_ms => {
-                Some(What::Aborted { rollout: id.clone(), reason: "it was not started within a day".to_owned() })
+                Some(What::Aborted { rollout: id.clone(), reason: "the draft was not started within a day".to_owned() })
             }
             _ => None,
         };
         self.active().filter_map(one).collect()
     }
 
-    /// When [`Rollouts::decide`] has something to decide unless an event comes before.
+    /// Returns when [`Rollouts::decide`] will next have a decision, unless an event arrives first.
     pub fn next_decision_ms(&self) -> Option<UnixMs> {
         let due = |r: &Rollout| match r.is_past_threshold() || (r.soak_begins() && r.soaked_at_ms().is_none()) {
             true => Some(0),
@@ -41,7 +42,7 @@ fn decide_one(id: &RolloutId, rollout: &Rollout, now_ms: UnixMs) -> Option<What>
         let plan = &rollout.plan;
         let share = f64::from(plan.failures_share_max_ppm) / f64::from(ALL_PPM) * 100.0;
         let reason = format!(
-            "{} of {} exposed nodes failed; at most {} and {share} % may",
+            "{} of {} exposed nodes failed; the limits are {} nodes and {share} %",
             progress.failed, progress.exposed, plan.failures_max
         );
         return match plan.on_failure {

@@ -1,4 +1,4 @@
-//! What the log holds. [pure]
+//! Defines the events of the rollout log. [pure]
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +17,6 @@ macro_rules! id {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// As text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -54,22 +53,21 @@ macro_rules! id {
 }
 
 id! {
-    /// A gateway's name.
+    /// The name of a gateway, as set in `node.id`.
     NodeId
 }
 id! {
-    /// A roll-out's name.
+    /// The name that an operator gave to a rollout.
     RolloutId
 }
 
-/// SHA-256 of what is rolled out; as text in hex.
+/// SHA-256 of a document that is rolled out. Serialized as hex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(pub [u8; 32]);
 
-/// A text that is not a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a digest is 64 hex digits")]
+#[error("a SHA-256 digest must have 64 hex digits")]
 pub struct NotADigest;
 
 impl TryFrom<String> for Digest {
@@ -94,119 +92,112 @@ impl From<Digest> for String {
     }
 }
 
-/// One entry of the log.
+/// One entry of the rollout log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
-    /// When, on the clock of whoever appended it: for people, but for a controller's, which measures soaks while it leads.
+    /// Time of the event on its author's clock. Only informational, except that the leader's timestamps measure soaks.
     pub at_ms: UnixMs,
-    /// Who.
     pub by: Author,
-    /// What.
     pub what: What,
 }
 
-/// Who appended an event.
+/// The author of a log event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Author {
-    /// A process that has, or had, the lead.
+    /// A cloud process that is or was the leader.
     Controller {
-        /// Its claim's.
+        /// The term that the process claimed.
         epoch: u64,
-        /// Another one for every start of a process: of two that claim the same epoch one has it.
+        /// Unique for every process start. Decides between two processes that claim the same term.
         name: String,
     },
-    /// Somebody at the interface.
+    /// An operator who used the API.
     Operator {
-        /// Who.
         name: String,
     },
 }
 
-/// What a node says about an assignment.
+/// A node's result for an assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// It runs.
+    /// The node runs the assignment.
     Success,
-    /// It was refused, or taken back. It outweighs a success of the same number, whichever comes first.
+    /// The node rejected or reverted the assignment. Overrides a success for the same number, in either order.
     Failure,
 }
 
-/// What a report is about, if that is a model.
+/// The model version that a verdict refers to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModelSaid {
-    /// The model.
     pub name: Name,
-    /// Its version.
     pub version: u64,
-    /// What became of it as; `None`: it is not used, whatever it was to be.
+    /// The mode in which the version runs, or `None` if it is not in use in any mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
 }
 
 impl ModelSaid {
-    /// Whether it is said of what was assigned like this.
+    /// Returns whether this refers to the given model assignment.
     pub fn concerns(&self, assigned: &ModelAssigned) -> bool {
         let is_mode = self.mode.is_none_or(|mode| mode == assigned.mode);
         self.name == assigned.name && self.version == assigned.version && is_mode
     }
 }
 
-/// A node's report.
+/// A node's verdict on one assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeReport {
-    /// Which node.
     pub node: NodeId,
-    /// Which assignment.
+    /// Number of the assignment.
     pub number: u64,
-    /// What of it; `None`: its document.
+    /// The model that the verdict is about, or `None` if it is about the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<ModelSaid>,
-    /// What became of it.
     pub verdict: Verdict,
-    /// Why, for operators.
+    /// Human-readable explanation for operators.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }
 
-/// Whom a roll-out is for besides the nodes that are enrolled by name: who turns up later and belongs to it is enrolled.
+/// The nodes that a rollout targets besides those named explicitly. Matching nodes that appear later are enrolled too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Audience {
-    /// Every node there is.
+    /// Whether all nodes are included.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all: bool,
-    /// The nodes of these groups.
+    /// Groups whose nodes are included.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
 }
 
 impl Audience {
-    /// Whether it is for nobody but the nodes that were named.
+    /// Returns whether the audience selects no nodes beyond the named ones.
     pub fn is_empty(&self) -> bool {
         !self.all && self.groups.is_empty()
     }
 
-    /// Whether a node of these groups belongs to it.
+    /// Returns whether a node in `groups` belongs to the audience.
     pub fn includes(&self, groups: &[String]) -> bool {
         self.all || self.groups.iter().any(|group| groups.contains(group))
     }
 }
 
-/// What happened or is ordered.
+/// The kind and content of a rollout log event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum What {
-    /// The log begins, and this names it. The first event, and void anywhere else.
+    /// Starts the log and gives it an ID. Valid only as the first event.
     Begun { id: String },
-    /// A controller takes the lead with its author's epoch.
+    /// A controller claims leadership for its author's term.
     Claimed,
-    /// A roll-out of `model`, or without one of the document `target` (`None`: what the node has by itself), is drafted.
-    /// `audience` says who joins it later.
+    /// Creates a draft rollout of `model`, or else of the document `target` (`None` is the local configuration).
+    /// `audience` selects late joiners.
     Created {
         rollout: RolloutId,
         target: Option<Digest>,
@@ -217,93 +208,89 @@ pub enum What {
         reason: String,
         #[serde(default, skip_serializing_if = "Audience::is_empty")]
         audience: Audience,
-        /// It brings back what nodes ran before, and has a place of its own.
+        /// Whether this restores what the nodes ran before. Rollbacks have their own limit of active rollouts.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         rollback: bool,
     },
-    /// Nodes join: a draft, a running roll-out, or one that is completed and stands.
+    /// Adds nodes to a draft, running or completed rollout.
     Enrolled { rollout: RolloutId, nodes: Vec<NodeId> },
-    /// Its first wave begins.
+    /// Starts the rollout's first wave.
     Started { rollout: RolloutId },
-    /// This wave begins.
+    /// Starts the given wave.
     Advanced { rollout: RolloutId, wave: usize },
-    /// An operator approves that this wave begins.
+    /// An operator approves the start of the given wave.
     Approved { rollout: RolloutId, wave: usize },
-    /// An operator declares this wave, which has begun, passed: neither successes nor soak are waited for.
+    /// An operator promotes the given running wave without waiting for successes or the soak.
     Passed { rollout: RolloutId, wave: usize },
-    /// Nothing more is exposed.
+    /// Stops assigning the rollout to further nodes.
     Paused { rollout: RolloutId, reason: String },
-    /// It goes on; failures so far are accepted.
+    /// Resumes the rollout, and accepts the failures so far.
     Resumed { rollout: RolloutId },
-    /// The lead has seen that enough have succeeded, and measures the soak from here: for when it has nothing else to say.
+    /// Starts the soak, once the leader has seen enough successes. Written only if no other event of the leader marks
+    /// that time.
     Soaking { rollout: RolloutId },
-    /// It is over, and exposed nodes are put back to what they ran before.
+    /// Ends the rollout, and reverts the exposed nodes to what they ran before.
     Aborted { rollout: RolloutId, reason: String },
-    /// Nodes of this audience that turn up later do not join it any more; without any, nobody does.
+    /// Closes the rollout to late joiners from `audience`, or to all of them if it is empty.
     Retired {
         rollout: RolloutId,
         #[serde(default, skip_serializing_if = "Audience::is_empty")]
         audience: Audience,
     },
-    /// It is over, and stands.
+    /// Ends the rollout, and leaves its assignments in place.
     Completed { rollout: RolloutId },
-    /// Nodes have spoken.
+    /// Records the verdicts of nodes.
     Reported { reports: Vec<NodeReport> },
-    /// Nodes that were away when they were exposed, and have not been seen for long.
+    /// Marks nodes that were offline when they were exposed and have been silent for long.
     Absent { rollout: RolloutId, nodes: Vec<NodeId> },
-    /// Nodes are gone for good.
+    /// Removes decommissioned nodes.
     Departed { nodes: Vec<NodeId> },
-    /// Nodes get something outside of any roll-out. One that is in a roll-out that is not over is passed over.
+    /// Assigns a document outside of any rollout. Nodes in an active rollout are skipped.
     Assigned { nodes: Vec<NodeId>, target: Option<Digest> },
-    /// Nodes get a version of a model, beside whatever else they have. One that is in a roll-out that is not over, or has as
-    /// many models as there may be, is passed over.
+    /// Assigns a model version outside of any rollout, keeping the nodes' other models. Skips nodes that are in an
+    /// active rollout or at their model limit.
     ModelAssigned {
         nodes: Vec<NodeId>,
         model: ModelAssigned,
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
     },
-    /// Numbers go on above this, also those of assignments that nodes have not spoken of: for a log that was lost, trimmed or
-    /// begun anew while nodes remember. An operator says so: what nodes report could be forged.
+    /// Raises all future assignment numbers above `index`, and renumbers outstanding assignments.
+    ///
+    /// Needed if the log was lost, trimmed or recreated while nodes remember their numbers. Only an operator may do
+    /// this, because reports can be forged.
     Raised { index: u64 },
 }
 
-/// Why an event can be no event.
+/// The reason why an event fails validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// Too many at once.
-    #[error("an event names at most {BATCH_MAX} nodes, not {0}: append several")]
+    #[error("the event names {0} nodes, the limit is {BATCH_MAX}; split it into several events")]
     Batch(usize),
-    /// Empty or too long.
-    #[error("an id has 1 to {ID_BYTES_MAX} bytes")]
+    #[error("an ID must have 1 to {ID_BYTES_MAX} bytes")]
     Id,
-    /// Too long.
-    #[error("a reason has at most {REASON_BYTES_MAX} bytes")]
+    #[error("the reason is longer than the limit of {REASON_BYTES_MAX} bytes")]
     Reason,
-    /// Too many groups.
-    #[error("a roll-out is for at most {GROUPS_MAX} groups, not {0}")]
+    #[error("the rollout names {0} groups, the limit is {GROUPS_MAX}")]
     Groups(usize),
-    /// No log gets that far.
     #[error(
-        "numbers can be raised to {RAISED_MAX} at most, not to {0}, which no log reaches by itself: leave them behind with a keyring of a higher epoch"
+        "cannot raise assignment numbers to {0}, the limit is {RAISED_MAX}; invalidate such numbers with a keyring \
+         of a higher epoch"
     )]
     Raised(u64),
-    /// The model.
     #[error("{0}")]
     Model(String),
-    /// Gates that nothing is measured for.
+    /// The plan has gates that cannot be measured for this rollout.
     #[error("{0}")]
     Gates(&'static str),
-    /// Two things.
-    #[error("a roll-out brings a document or a model, not both")]
+    #[error("a rollout delivers either a document or a model, not both")]
     Both,
-    /// The plan.
     #[error(transparent)]
     Plan(#[from] PlanError),
 }
 
 impl What {
-    /// Checks the limits; what does not keep them is void for every reader.
+    /// Checks the event against its limits. Every reader rejects an event that fails this check.
     pub fn check(&self) -> Result<(), Malformed> {
         let nodes = |nodes: &[NodeId]| match nodes {
             _ if nodes.len() > BATCH_MAX => Err(Malformed::Batch(nodes.len())),

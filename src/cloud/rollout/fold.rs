@@ -1,4 +1,4 @@
-//! The state as a fold over the log. [pure]
+//! Computes the rollout state by applying the log's events in order. [pure]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,28 +11,28 @@ use super::waves::{Brings, Rollout};
 use super::{ACTIVE_MAX, DRAFTS_MAX, MEMBERS_MAX, NODES_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, UnixMs};
 use tidegate_fleet::artefact::ModelAssigned;
 
-/// See the module.
+/// The state of all rollouts and assignments, derived only from the rollout log.
 #[derive(Clone, Debug, Default)]
 pub struct Rollouts {
-    /// Events read, and the number of the last one's assignments.
+    /// Number of events read, which is also the assignment number used by the latest event.
     pub(super) index: u64,
-    /// Names the log; `None`: its first event was another one.
+    /// ID of the log, or `None` if its first event was not a start event.
     pub(super) log: Option<String>,
-    /// When that event was appended.
+    /// Timestamp of the latest event.
     at_ms: UnixMs,
     pub(super) epoch: u64,
     pub(super) lead: String,
-    /// When the lead appended its last event, on its clock.
+    /// Time of the leader's latest event, on the leader's clock.
     lead_ms: UnixMs,
     pub(super) rollouts: BTreeMap<RolloutId, Rollout>,
     pub(super) nodes: BTreeMap<NodeId, Node>,
-    /// Nodes that have not reported on their assignment.
+    /// Nodes that have not reported a result for their current assignment.
     pub(super) outstanding: BTreeSet<NodeId>,
 }
 
 impl Rollouts {
-    /// Applies the next event of the log. Gives the nodes whose assignment is to be sent: it is new, or the node spoke of
-    /// an older one.
+    /// Applies the next event of the log. Returns the nodes whose assignment must be sent, because it changed or
+    /// because they reported on an older one.
     pub fn apply(&mut self, event: &Event) -> Result<Vec<NodeId>, Void> {
         (self.index, self.at_ms) = (self.index.saturating_add(1), event.at_ms);
         event.what.check()?;
@@ -98,7 +98,7 @@ impl Rollouts {
             ModelAssigned, Passed, Paused, Raised, Reported, Resumed, Retired, Soaking, Started,
         };
         match (&event.by, &event.what) {
-            // Facts and orders need no lead.
+            // These events are valid from any author, leader or not.
             (_, Begun { .. } | Reported { .. } | Enrolled { .. } | Departed { .. }) => Ok(()),
             (Author::Controller { epoch, .. }, Claimed) if *epoch > self.epoch => Ok(()),
             (Author::Controller { epoch, name }, _) if *epoch != self.epoch || *name != self.lead => {
@@ -113,7 +113,7 @@ impl Rollouts {
                 | Absent { .. }
                 | Aborted { .. }
                 | Paused { .. }
-                // What a node had, and has lost.
+                // The leader reassigns a document that a node has lost.
                 | Assigned { .. },
             ) => Ok(()),
             (
@@ -142,7 +142,7 @@ impl Rollouts {
         Ok(Vec::new())
     }
 
-    /// What nodes have spoken of is decided, and keeps its number.
+    /// Raises the index and renumbers outstanding assignments. Assignments with a reported result keep their numbers.
     fn raise(&mut self, above: u64) -> Vec<NodeId> {
         self.index = self.index.max(above.saturating_add(1));
         let mut changed = Vec::new();
@@ -158,7 +158,7 @@ impl Rollouts {
         changed
     }
 
-    /// Whether the lead says it, or whoever takes the lead with it.
+    /// Returns whether the event comes from the current leader, or claims leadership.
     fn is_of_lead(&self, event: &Event) -> bool {
         let Author::Controller { epoch, name } = &event.by else { return false };
         matches!(event.what, What::Claimed) || (*epoch > 0 && *epoch == self.epoch && *name == self.lead)
@@ -168,7 +168,7 @@ impl Rollouts {
         if let Author::Controller { epoch, name } = &event.by {
             let before_ms = std::mem::replace(&mut self.lead_ms, event.at_ms);
             self.rollouts.values_mut().for_each(|r| r.lead_ends(before_ms));
-            // Whoever was to start them has had no lead to see it: their day begins again.
+            // There may have been no leader for a while, so restart the expiry period of all drafts.
             let drafts = self.rollouts.values_mut().filter(|r| r.stage == Stage::Draft);
             drafts.for_each(|r| r.created_ms = r.created_ms.max(event.at_ms));
             (self.epoch, self.lead) = (*epoch, name.clone());
@@ -186,7 +186,7 @@ impl Rollouts {
         };
         let mut new = Rollout::new(id.clone(), self.index, brings, plan.clone());
         (new.reason, new.audience) = (reason.clone(), audience.clone());
-        // The lead may have said nothing for days: its last time alone would end the draft before it can be started.
+        // The leader may have been silent for days. Using only its last timestamp would expire the draft immediately.
         (new.rollback, new.created_ms) = (*rollback, self.lead_ms.max(at_ms));
         if let Some(known) = self.rollouts.get(id) {
             let content = |r: &Rollout| (r.brings.clone(), r.plan.clone(), r.audience.clone(), r.rollback);
@@ -197,10 +197,10 @@ impl Rollouts {
         if drafts().count() >= DRAFTS_MAX
             && let Some(oldest) = drafts().min_by_key(|(_, r)| r.created).map(|(id, _)| id.clone())
         {
-            self.abort(&oldest, "it was the oldest of too many drafts")?;
+            self.abort(&oldest, "the limit of drafts was reached, and this was the oldest")?;
         }
         if self.rollouts.len() >= ROLLOUTS_MAX {
-            // What stands for those that turn up later is remembered longest.
+            // Drop completed rollouts with an audience last, because they still serve late joiners.
             let stands = |r: &Rollout| r.stage == Stage::Completed && !r.audience.is_empty();
             let over = self.rollouts.iter().filter(|(_, r)| !r.stage.is_active());
             let oldest = over.min_by_key(|(_, r)| (stands(r), r.created)).map(|(id, _)| id.clone());
@@ -210,7 +210,7 @@ impl Rollouts {
         Ok(Vec::new())
     }
 
-    /// Whether one more roll-out may run; a rollback has places of its own.
+    /// Checks that another rollout may start. Rollbacks have a separate limit.
     pub fn expect_room(&self, rollback: bool) -> Result<(), Void> {
         let most = if rollback { ROLLBACKS_MAX } else { ACTIVE_MAX };
         let running = self.rollouts.values().filter(|r| r.stage == Stage::Running && r.rollback == rollback);
@@ -245,7 +245,7 @@ impl Rollouts {
         Ok(self.expose(id))
     }
 
-    /// Late joiners of a roll-out that is completed.
+    /// Assigns the target of a completed rollout to late joiners.
     fn join_standing(&mut self, id: &RolloutId, nodes: &[NodeId]) -> Vec<NodeId> {
         let standing = self.rollouts.get(id).map(|r| (r.created, r.brings.clone()));
         let Some((created, brings)) = standing else { return Vec::new() };
@@ -272,7 +272,8 @@ impl Rollouts {
             if rollout.stage != Stage::Draft {
                 return Err(Void::Stage(id.clone()));
             }
-            // Later all may have departed; a wave without nodes begins, so that the controller's decision counts.
+            // Only the first wave needs members. Later waves start even if all nodes were removed, so that the
+            // controller's decision takes effect.
             if rollout.member_count() == 0 {
                 return Err(Void::Empty(id.clone()));
             }
@@ -284,7 +285,7 @@ impl Rollouts {
         Ok(self.expose(id))
     }
 
-    /// Whether the roll-out may go on to `wave`, or be completed.
+    /// Checks that the rollout may advance to `wave`, or complete if `wave` is `None`.
     fn expect_ready(&self, id: &RolloutId, wave: Option<usize>) -> Result<(), Void> {
         let rollout = self.rollouts.get(id).ok_or_else(|| Void::Unknown(id.clone()))?;
         if rollout.stage != Stage::Running || rollout.next_wave().map(|(next, _)| next) != wave {
@@ -294,7 +295,8 @@ impl Rollouts {
         if rollout.may_go_on() && soaked { Ok(()) } else { Err(Void::NotYet(id.clone())) }
     }
 
-    /// Changes a roll-out that is not over; `false`: it was so already.
+    /// Applies `change` to an active rollout. The event is rejected if `change` returns `false`, meaning that nothing
+    /// changed.
     fn change(&mut self, id: &RolloutId, change: impl FnOnce(&mut Rollout) -> bool) -> Result<Vec<NodeId>, Void> {
         let rollout = self.rollouts.get_mut(id).ok_or_else(|| Void::Unknown(id.clone()))?;
         if !rollout.stage.is_active() || !change(rollout) {
@@ -310,7 +312,7 @@ impl Rollouts {
         rollout.count_soak();
         let (brings, created) = (rollout.brings.clone(), rollout.created);
         for name in &exposed {
-            // It had room when it was enrolled, and nothing else is given to a member.
+            // The node had capacity for the model at enrollment, and members get no other assignments.
             let given = self.nodes.get(name).and_then(|node| brings.to(node));
             given.into_iter().for_each(|given| self.set(name, given, Some(id), Some(created)));
         }

@@ -1,4 +1,4 @@
-//! Roll-outs: something new goes to many gateways in waves, and stops where it fails: a document, or a version of a model.
+//! Rolls out a document or a model version to many gateways in waves, and stops on failures.
 //!
 //! ```text
 //! operator                                 controller (one at a time)                       nodes
@@ -15,61 +15,64 @@
 //!          ┌───────┐       ┌────────────────┐      ┌────────────────┐      ┌───────┐        ┌───────────┐
 //!  Created │ Draft ├──────►│ wave 0:  1 %   ├─────►│ wave 1:  10 %  ├─ … ─►│ 100 % ├───────►│ Completed │
 //!          └───┬───┘       └───────┬────────┘      └───────┬────────┘      └───┬───┘        └───────────┘
-//!              └───────────────────┴── Aborted: every exposed node is put back ┴─► Aborted
+//!              └───────────────────┴── Aborted: every exposed node is reverted ┴─► Aborted
 //! ```
 //!
-//! **The log decides.** The state is a fold over it, and nothing else: whoever has read as far has the same. A decision is
-//! one event; the fold checks it again (stage, wave, thresholds, soak, approval, epoch) and treats what does not hold as
-//! [`Void`]. So a controller may die between any two writes, append twice, or be one of two: the first valid event counts.
-//! A controller acts on an event only after it has read it back.
+//! **The log is authoritative.** The state is a fold over the log, so all readers at the same position agree. Each
+//! decision is one event. The fold validates it again (stage, wave, thresholds, soak, approval, term) and ignores an
+//! invalid one with an [`EventRejection`]. A controller may therefore crash between any two writes, append twice, or
+//! run beside another one: the first valid event wins. A controller acts on an event only after reading it back.
 //!
-//! **Numbers.** The number of a node's assignment is the place in the log of the event that changed it. It is a function of
-//! the log, grows for every node, and never means two things. A new controller sends what [`Rollouts::outstanding`]
-//! names; sending again is harmless. A stale controller can only send what the log once said, with a lower number.
+//! **Assignment numbers.** An assignment's number is the log index of the event that changed it. It depends only on the
+//! log, increases for each node, and is never reused. A new controller resends the assignments in
+//! [`Rollouts::outstanding`], which is harmless. A stale controller can only send an earlier assignment, with a lower
+//! number.
 //!
-//! **A log that is lost**, trimmed, or begun anew counts from 1 again, and nodes refuse what follows as older than what they
-//! took. A log begins with [`What::Begun`], so that the beginning of a new one can be told from a rest; a log whose first event
-//! is another one (trimmed, or begun by a version before there was this event) is taken as it is, and a process says so when it
-//! starts. What counts is what nodes say that they took: above [`Rollouts::index`], an operator raises the numbers
-//! ([`What::Raised`]), or a root key the epoch, which stands above them (`downlink::number`).
+//! **A lost log.** A log that is lost, trimmed or recreated counts from 1 again, and nodes reject its assignments as
+//! outdated. Each log starts with [`EventKind::Begun`], which distinguishes a new log from a trimmed one. A log without
+//! that event (trimmed, or started by an older version) is used as it is, with a warning at startup. If nodes report
+//! numbers above [`Rollouts::index`], an operator raises the numbers ([`EventKind::Raised`]), or a root key raises the
+//! keyring epoch, which takes precedence (see `AssignmentNumber`).
 //!
-//! **Fencing.** [`What::Claimed`] takes the lead with a higher epoch. Decisions of any other controller are void from there
-//! on. Facts (reports) and operators' orders need no lead.
+//! **Fencing.** [`EventKind::Claimed`] takes leadership with a higher term (`epoch`). From then on, decisions of other
+//! controllers are rejected. Reports and operator requests need no leader.
 //!
-//! **Waves.** Nodes stand in line by BLAKE3 of the roll-out's id and their own: the same line on every process, another one
-//! for every roll-out. A wave exposes the first `ceil(share × members)` of it, at least one. A late joiner takes its
-//! place in the line and is exposed at once when the wave allows one more; never is a larger part exposed than the wave's.
+//! **Waves.** Nodes are ordered by the BLAKE3 hash of the rollout ID and the node ID. The order is the same in every
+//! process and different for every rollout. A wave exposes the first `ceil(share × members)` nodes, at least one. A
+//! late joiner takes its place in that order, and is exposed immediately if the wave allows one more. The exposed
+//! fraction never exceeds the wave's share.
 //!
-//! **Advance** when `max(1, successes_share_min × (exposed − absent))` nodes have succeeded, for `soak_ms` without a break, the
-//! next wave is approved where it needs that, and failures are within the threshold. Counts are of the whole roll-out. A
-//! node that has succeeded and fails later counts as failed; reports may come twice and in any order. A node that was away
-//! when it was exposed, and stays away, is [`What::Absent`] until it reports; weeks later it finds its assignment in its inbox.
-//! One that falls silent after that is waited for, since what it was given may be why: an operator may declare the wave passed
-//! ([`What::Passed`]) when such nodes do not come back.
+//! **Advancing.** A rollout advances when `max(1, successes_share_min × (exposed − absent))` nodes have succeeded
+//! continuously for `soak_ms`, the next wave has any required approval, and failures are within the threshold. Counts
+//! cover the whole rollout. A node that succeeds and later fails counts as failed. Reports may repeat and arrive in any
+//! order. A node that was offline when exposed and stays offline is [`EventKind::Absent`] until it reports, and finds
+//! its assignment in its inbox even weeks later. A node that goes silent after its exposure is waited for, because the
+//! assignment may be the cause. If it does not return, an operator can promote the wave ([`EventKind::Passed`]).
 //!
-//! **Stop** when more than `failures_max` nodes, or more than `failures_share_max` of the exposed ones, have failed, or so
-//! many that enough cannot succeed any more: aborted with revert, or paused, as the plan says. An operator who resumes
-//! accepts the failures so far. Abort puts every exposed node back, under a higher number, to what
-//! it ran well before, or was to run and has not spoken of; never to what has failed on it. A node that keeps what it ran well
-//! because the next document has failed there, and loses it with its disk, is given it again by the lead ([`What::Assigned`]).
+//! **Stopping.** A rollout stops when more than `failures_max` nodes or more than `failures_share_max` of the exposed
+//! nodes have failed, or when too few remain to succeed. The plan says whether it aborts or pauses. Resuming accepts
+//! the failures so far. An abort gives every exposed node a higher number with its previous target: the last one that
+//! succeeded or has no verdict yet, never one that failed there. If a node kept its last good document after a failure
+//! and then loses it with its disk, the leader assigns it again ([`EventKind::Assigned`]).
 //!
-//! **Models.** A node's assignment names its document and all its models; each of them has a course of its own ([`course`]): what it
-//! is, what the node said of it, and what ran well before. An abort, a report, and what a late joiner lacks are about one of them,
-//! and leave the others; a document is decided anew under every number, a model only when it changes. What a node says of a model
-//! ([`ModelSaid`]) counts for the version and mode that its course is about: that it has taken the assignment is no success.
-//! [`Gates`] judge what nodes measure; the lead appends what they come to as [`What::Reported`], so that success, failure,
-//! thresholds and put-back are one machine.
+//! **Models.** An assignment names the node's document and all its models. Each has its own history
+//! ([`target_history`]): the current target, the node's verdict, and the last good target. Aborts, reports and late
+//! joins concern one of them and leave the others unchanged. A document is decided again under every number, a model
+//! only when it changes. A model verdict ([`VerdictModel`]) counts only for the version and mode in that history, and
+//! accepting the assignment is not yet a success. [`Gates`] evaluate the nodes' measurements. The leader appends the
+//! results as [`EventKind::Reported`], so that thresholds and reverts work as for documents.
 //!
-//! **Overlap.** A node is in at most one roll-out that is not over. A second one that enrols it passes it over and counts
-//! it ([`Progress::held`]); it can be enrolled again when the first one is over. To supersede a roll-out, abort it first.
-//! A roll-out that is completed stands: a node enrolled later gets its target at once, unless it has something newer of its kind.
+//! **Overlap.** A node is in at most one active rollout. A second rollout skips and counts it ([`Progress::held`]), and
+//! can enroll it once the first has ended. To supersede a rollout, abort it first. A completed rollout stays in effect:
+//! a node enrolled later gets its target immediately, unless it has a newer one of the same kind.
 //!
-//! **Room.** A draft takes nobody's place: at most [`DRAFTS_MAX`], for a day. [`ACTIVE_MAX`] roll-outs run at once, and besides
-//! them [`ROLLBACKS_MAX`] rollbacks: whatever runs or hangs, what gateways ran before can be given back to them.
+//! **Limits.** Up to [`DRAFTS_MAX`] drafts exist, each for at most a day, and they do not count as running. Up to
+//! [`ACTIVE_MAX`] rollouts run concurrently, plus [`ROLLBACKS_MAX`] rollbacks, so that stuck rollouts never prevent a
+//! rollback.
 //!
-//! **Time.** A soak is measured on the clock of the lead alone, from one of its own events to another; what operators' clocks
-//! say counts for nothing. When another process takes the lead, what the log shows of the soak until the last word of the one
-//! before is added to what the new one measures: no two clocks are ever compared.
+//! **Time.** A soak is measured only on the leader's clock, between two of its own events. Operators' clocks are
+//! ignored. When the leader changes, the soak time up to the old leader's last event is added to the new leader's
+//! measurement, so no two clocks are ever compared.
 
 mod course;
 mod decide;
@@ -95,44 +98,47 @@ pub use void::Void;
 /// Milliseconds since 1970-01-01T00:00:00Z.
 pub type UnixMs = u64;
 
-/// Most nodes of one roll-out: what DESIGN §8's fleet is planned for. About 30 MB in memory (`tests/size.rs`).
+/// Maximum number of nodes in one rollout, the fleet size planned in DESIGN §8. Takes about 30 MB of memory
+/// (`tests/size.rs`).
 pub const MEMBERS_MAX: usize = 100_000;
 
-/// Most nodes in all roll-outs together.
+/// Maximum number of nodes across all rollouts.
 pub const NODES_MAX: usize = 400_000;
 
-/// Most roll-outs of a kind that run at once, rollbacks not counted: more than that nobody watches.
+/// Maximum number of concurrently running rollouts, excluding rollbacks. Operators cannot supervise more than this.
 pub const ACTIVE_MAX: usize = 8;
 
-/// Most rollbacks that run at once: they have places of their own, so that nothing that is under way keeps gateways from
-/// going back. One command makes as many as there are documents to go back to.
+/// Maximum number of concurrently running rollbacks. The separate limit keeps other rollouts from blocking a rollback.
+/// One command creates a rollback for each distinct previous document.
 pub const ROLLBACKS_MAX: usize = 32;
 
-/// Most drafts; one more ends the oldest.
+/// Maximum number of draft rollouts. Creating another one aborts the oldest.
 pub const DRAFTS_MAX: usize = 8;
 
-/// How long a draft waits to be started; the lead ends it then: whoever made it died in the middle, or forgot it.
+/// Time after which the leader aborts a draft that was never started, in milliseconds. Its creator has crashed or
+/// forgotten it.
 pub const DRAFT_MS_MAX: UnixMs = 24 * 3_600_000;
 
-/// Most roll-outs that are remembered, more than can be drafts or running; one more forgets the oldest that is over, those
-/// that stand for gateways which turn up later at last.
+/// Maximum number of rollouts kept in memory, more than can be active. Beyond it the oldest finished one is dropped,
+/// sparing those that still serve late joiners if possible.
 pub const ROLLOUTS_MAX: usize = 64;
 
-/// Most nodes or reports in one event: with the longest names and reasons it fits a message of 1 MiB.
+/// Maximum number of nodes or reports in one event. With the longest names and reasons, the event still fits a 1 MiB
+/// message.
 pub const BATCH_MAX: usize = 1_000;
 
-/// Highest index that numbers can be raised to: thirty years of a thousand events a second. What is said to be above it comes
-/// from somebody who chose it (the highest number of all would leave no other), and is left behind with an epoch.
+/// Maximum value to which assignment numbers can be raised, equal to 30 years at 1,000 events per second. A higher
+/// number was chosen deliberately, possibly to exhaust the range, and needs a new keyring epoch.
 pub const RAISED_MAX: u64 = 1 << 40;
 
-/// Longest id of a node or roll-out, in bytes.
+/// Maximum length of a node or rollout ID, in bytes.
 pub const ID_BYTES_MAX: usize = 128;
 
-/// Most groups that a roll-out is for.
+/// Maximum number of groups in a rollout's audience.
 pub const GROUPS_MAX: usize = 64;
 
-/// Longest reason, in bytes.
+/// Maximum length of the reason text in an event, in bytes.
 pub const REASON_BYTES_MAX: usize = 512;
 
-/// Failures whose reasons are kept for operators.
+/// Number of failure reasons that each rollout keeps for operators.
 pub const FAILURES_KEPT: usize = 100;

@@ -1,4 +1,4 @@
-//! What the log says of one node: its assignment, and what it ran before. [pure]
+//! Holds one node's assignment and previous targets, as derived from the rollout log. [pure]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,33 +11,35 @@ use tidegate_fleet::artefact::{Mode, ModelAssigned};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Node {
-    /// 0: nothing was ever assigned.
+    /// Number of the current assignment, or 0 if the node has never had one.
     pub number: u64,
     pub at_ms: UnixMs,
-    /// The roll-out that made its assignment, or took it back.
+    /// The rollout that made or reverted the current assignment.
     pub origin: Option<RolloutId>,
-    /// The roll-out that made or took back its document.
+    /// The rollout that assigned or reverted the current document.
     pub document_origin: Option<RolloutId>,
-    /// The roll-out that has it, while that is not over.
+    /// The active rollout that the node is a member of.
     pub rollout: Option<RolloutId>,
-    /// Decided anew under every number.
+    /// History of the node's document, which needs a new verdict under every assignment number.
     pub document: Course<Option<Digest>>,
-    /// When it was given for its own sake.
+    /// Assignment numbers at which a document was explicitly assigned, not just carried along with a model.
     document_given: Times<u64>,
-    /// The models that were assigned to it: at most [`MODELS_MAX`] uses. All of them are in every assignment.
+    /// The node's models, with at most [`MODELS_MAX`] versions in total. Every assignment lists all of them.
     models: BTreeMap<Name, Model>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Model {
     course: Course<Uses>,
-    /// When a version to use was put here, and one to run beside it, or what ended that: the order in an assignment.
+    /// Assignment numbers at which the primary and the shadow slot last changed. They order the models in an
+    /// assignment.
     put: [u64; 2],
-    /// The same of what was given.
+    /// The same numbers, but excluding assignments that were reverted.
     given: Times<[u64; 2]>,
 }
 
-/// When something was given last, for who asks whether there is something newer: what a roll-out takes back was never given.
+/// When a target was last assigned, with one level of undo. Used to check whether a node has something newer than a
+/// rollout, ignoring reverted assignments.
 #[derive(Clone, Copy, Debug, Default)]
 struct Times<T> {
     last: T,
@@ -54,17 +56,17 @@ impl<T: Copy> Times<T> {
     }
 }
 
-/// What becomes of one model: a version is used, or none, and another one may run beside it.
+/// The assigned versions of one model: an optional primary version and an optional shadow version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Uses {
-    /// In the mode active, or off.
+    /// The version in mode `active` or `off`.
     used: Option<Arc<ModelAssigned>>,
     beside: Option<Arc<ModelAssigned>>,
-    /// It is about the one beside: what is said of that counts.
+    /// Whether verdicts refer to the shadow version instead of the primary one.
     is_about_beside: bool,
 }
 
-/// What a node is given.
+/// A change to a node's assignment: a document, or the versions of one model.
 #[derive(Clone, Debug)]
 pub(super) enum Given {
     Document(Option<Digest>),
@@ -72,7 +74,7 @@ pub(super) enum Given {
 }
 
 impl Uses {
-    /// What this version leaves of what was used: with one in use nothing runs beside it, unless that is assigned later.
+    /// Returns the slots after assigning `model`. A new primary version clears the shadow slot.
     fn with(&self, model: &Arc<ModelAssigned>) -> Self {
         match model.mode {
             Mode::Active | Mode::Off => Self { used: Some(model.clone()), beside: None, is_about_beside: false },
@@ -83,7 +85,8 @@ impl Uses {
         }
     }
 
-    /// So that it takes the place of `now` on a node: what is not named stays there as it is.
+    /// Adjusts these slots so that they replace `now` on a node. Adds an explicit `off` where needed, because a node
+    /// keeps any model that the assignment omits.
     fn in_place_of(self, now: &Self) -> Self {
         let is_used = now.used.as_ref().is_some_and(|used| used.mode == Mode::Active);
         if self.used.is_some() || (self.beside.is_some() && !is_used) {
@@ -94,7 +97,8 @@ impl Uses {
         Self { used: Some(Arc::new(off)), is_about_beside: false, ..self }
     }
 
-    /// Since it was assigned others may have come: without the one beside, if there are too many.
+    /// Drops the shadow version if more than `room` versions are set. Other models may have been assigned in the
+    /// meantime.
     fn within(mut self, room: usize) -> Self {
         if self.all().count() > room {
             (self.beside, self.is_about_beside) = (None, false);
@@ -116,9 +120,11 @@ impl Uses {
 }
 
 impl Node {
-    /// It has another assignment: what it is given, and the rest as it was. What has failed here is not tried again because
-    /// of something else. What is given is of the time `since`: a roll-out's creation, or now; `None`: it had it before, and what
-    /// it was given instead is taken back.
+    /// Creates assignment `number` with the new target `given`. Other targets carry over, except that failed ones fall
+    /// back instead of being retried.
+    ///
+    /// `since` is the log index that the target dates from: its rollout's creation, or now. `None` means that this
+    /// reverts to an earlier target.
     pub fn assign(&mut self, number: u64, at_ms: UnixMs, given: Given, since: Option<u64>) {
         let until = self.number;
         let document = match &given {
@@ -132,7 +138,8 @@ impl Node {
             Given::Document(_) => self.document_given.give(number),
             Given::Model(name, uses) => {
                 let model = self.models.entry(name).or_default();
-                // One that runs beside another leaves that as it was; one that is used ends those beside it of before.
+                // A shadow version leaves the primary slot unchanged. A primary version also ends older shadow
+                // versions.
                 let with = |before: [u64; 2]| match uses.is_about_beside {
                     true => [before[0], number],
                     false => [number, since.unwrap_or(number)],
@@ -159,13 +166,13 @@ impl Node {
         }
     }
 
-    /// The same under another number: nobody has spoken of it.
+    /// Moves an assignment that has no verdict yet to a new number.
     pub fn renumber(&mut self, number: u64, at_ms: UnixMs) {
         (self.number, self.at_ms) = (number, at_ms);
         self.document.since = number;
     }
 
-    /// With this version of a model; `None`: it has too many.
+    /// Returns the target that adds this model version, or `None` if the node would exceed its model limit.
     pub fn with(&self, model: &Arc<ModelAssigned>) -> Option<Given> {
         let had = match self.models.get(&model.name).map(|had| &had.course) {
             Some(course) if course.verdict == Some(Verdict::Failure) => course.base(),
@@ -181,13 +188,14 @@ impl Node {
         others.map(|(_, model)| model.course.target.all().count()).sum()
     }
 
-    /// With what it goes back to from the document that it has: that is nothing to go back to any more, however it went.
+    /// Marks the current document as failed, whatever its verdict, and returns the fallback target.
     pub fn without_document(&mut self) -> Given {
         self.document.verdict = Some(Verdict::Failure);
         Given::Document(self.document.base())
     }
 
-    /// The same of a model. `None`: it has none of that name.
+    /// Marks a model's current version as failed and returns the fallback target, or `None` if the node lacks that
+    /// model.
     pub fn without_model(&mut self, name: &Name) -> Option<Given> {
         let room = MODELS_MAX.saturating_sub(self.others(name));
         let course = &mut self.models.get_mut(name)?.course;
@@ -195,7 +203,7 @@ impl Node {
         Some(Given::Model(name.clone(), course.base().in_place_of(&course.target).within(room)))
     }
 
-    /// When it was given something of this kind last; 0: never.
+    /// Returns when a target of the same kind (`None` for documents) was last assigned, or 0 if never.
     pub fn given(&self, model: Option<&ModelAssigned>) -> u64 {
         match model {
             None => self.document_given.last,
@@ -206,7 +214,7 @@ impl Node {
         }
     }
 
-    /// All models that it has, in the order in which they were put here.
+    /// Returns all of the node's model versions, in the order in which they were assigned.
     pub fn models(&self) -> Vec<ModelAssigned> {
         let of = |model: &Model| {
             let [used, beside] = model.put;
@@ -219,7 +227,7 @@ impl Node {
         all.into_iter().map(|(_, model)| ModelAssigned::clone(&model)).collect()
     }
 
-    /// Whether it has not said as much of this number.
+    /// Returns whether `report` would change the node's recorded verdicts.
     pub fn is_news(&self, report: &NodeReport) -> bool {
         match &report.model {
             None => self.document.is_news(self.number, report, |_| true),
@@ -230,7 +238,7 @@ impl Node {
         }
     }
 
-    /// It speaks of its assignment, or of one before.
+    /// Records a verdict on the current or an earlier assignment.
     pub fn hear(&mut self, report: &NodeReport) {
         match &report.model {
             None => self.document.hear(self.number, report, |_| true),

@@ -1,23 +1,22 @@
-//! What operators see of a roll-out. [pure]
+//! Defines the progress summary of a rollout that operators see. [pure]
 
 use serde::Serialize;
 
 use super::event::{Digest, NodeId};
 use tidegate_fleet::artefact::ModelAssigned;
 
-/// Where a roll-out stands.
+/// The lifecycle stage of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
-    /// Nodes are enrolled, none is exposed.
+    /// Nodes can be enrolled, but none has been assigned the target.
     Draft,
-    /// Waves go on, unless it is paused.
+    /// The rollout advances through its waves, unless it is paused.
     Running,
-    /// It stands.
+    /// All waves have passed, and the assignments stay in effect.
     Completed,
-    /// Exposed nodes are put back.
+    /// The rollout was stopped, and its exposed nodes are reverted.
     Aborted {
-        /// Why.
         reason: String,
     },
 }
@@ -29,40 +28,39 @@ impl Stage {
     }
 }
 
-/// A roll-out in numbers; those of one that is over are as they were then.
+/// The counters of a rollout. They freeze when it ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Progress {
-    /// Where it stands.
     pub stage: Stage,
-    /// The document that it brings.
+    /// Hash of the document being rolled out.
     pub target: Option<Digest>,
-    /// The model that it brings instead.
+    /// The model version being rolled out, if this is a model rollout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<ModelAssigned>,
-    /// Why it is paused, if it is.
+    /// The reason for the pause, if the rollout is paused.
     pub paused: Option<String>,
-    /// The wave that has begun, from 0.
+    /// Zero-based index of the current wave.
     pub wave: usize,
-    /// How many there are.
+    /// Total number of waves.
     pub waves: usize,
-    /// Nodes enrolled.
+    /// Number of enrolled nodes.
     pub members: usize,
-    /// Nodes passed over because another roll-out has them.
+    /// Number of nodes skipped because they are in another rollout or a limit was reached.
     pub held: usize,
-    /// Nodes that were given the target.
+    /// Number of nodes that have been assigned the target.
     pub exposed: usize,
-    /// Of these, run it.
+    /// Number of exposed nodes that run the target.
     pub succeeded: usize,
-    /// Of these, refused it or took it back.
+    /// Number of exposed nodes that rejected or reverted the target.
     pub failed: usize,
-    /// Of these, not seen for long.
+    /// Number of exposed nodes that have been offline for a long time.
     pub absent: usize,
-    /// Successes that the wave needs.
+    /// Number of successes that the current wave needs.
     pub needed: usize,
-    /// It has them, and the wave is over at this time on the lead's clock unless something changes; 0: at once.
+    /// When the wave's soak ends, on the leader's clock, if the wave has enough successes. Zero means now.
     pub soaks_until_ms: Option<u64>,
-    /// The next wave waits for an operator's approval.
+    /// Whether the next wave is waiting for an operator's approval.
     pub waits_for_approval: bool,
-    /// The first failures and their reasons.
+    /// The first failed nodes and their reasons.
     pub failures: Vec<(NodeId, String)>,
 }

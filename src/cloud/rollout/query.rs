@@ -1,4 +1,4 @@
-//! What the state says when it is asked. [pure]
+//! Provides read-only queries on the rollout state. [pure]
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,45 +11,44 @@ use super::{Gates, Plan, UnixMs};
 use tidegate_fleet::artefact::model::Name;
 use tidegate_fleet::artefact::{Mode, ModelAssigned};
 
-/// What a node is to run. All of it is a function of the log: whoever signs it signs the same.
+/// A node's desired state. It depends only on the log, so every process signs the same content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// Grows with every assignment of this node.
+    /// Increases with every assignment to this node.
     pub number: u64,
-    /// `None`: what the node has by itself.
+    /// Hash of the document, or `None` for the local configuration.
     pub target: Option<Digest>,
-    /// When the event that made it was appended.
+    /// Timestamp of the event that made the assignment.
     pub at_ms: UnixMs,
-    /// The roll-out that made it, or took it back.
+    /// The rollout that made or reverted the assignment.
     pub rollout: Option<RolloutId>,
-    /// The roll-out that gave its document, or took another one back.
+    /// The rollout that assigned this document, or that reverted to it.
     pub document_rollout: Option<RolloutId>,
-    /// Its models.
     pub models: Vec<ModelAssigned>,
 }
 
-/// What a roll-out was created as.
+/// The parameters with which a rollout was created.
 #[derive(Clone, Debug)]
 pub struct Created<'r> {
-    /// Its place in the log.
+    /// Log index of the event that created the rollout.
     pub index: u64,
-    /// The document that it brings.
+    /// Hash of the document being rolled out.
     pub target: Option<Digest>,
-    /// The model that it brings instead.
+    /// The model version being rolled out, if this is a model rollout.
     pub model: Option<&'r ModelAssigned>,
-    /// Waves and thresholds.
+    /// Wave sizes and failure thresholds.
     pub plan: &'r Plan,
-    /// Why, for operators.
+    /// The operator's description of the change.
     pub reason: &'r str,
-    /// Who joins it later.
+    /// The nodes that are enrolled automatically when they appear.
     pub audience: &'r Audience,
-    /// Those of the audience for whom it does not stand any more.
+    /// The part of the audience for which the rollout is closed.
     pub retired: &'r Audience,
-    /// It brings back what nodes ran before.
+    /// Whether the rollout restores what the nodes ran before.
     pub rollback: bool,
 }
 
-/// Of which there is one thing on a node.
+/// A slot in a node's assignment, which holds one target at a time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind<'r> {
     Document,
@@ -66,7 +65,7 @@ impl<'r> Kind<'r> {
         }
     }
 
-    /// The kind that ends this one.
+    /// For a shadow slot, returns the primary slot whose newer assignment clears it.
     fn used(self) -> Option<Self> {
         match self {
             Self::Beside(name) => Some(Self::Used(name)),
@@ -76,7 +75,7 @@ impl<'r> Kind<'r> {
 }
 
 impl Rollouts {
-    /// What a node is to run; `None`: nothing was assigned to it.
+    /// Returns a node's current assignment, if it has one.
     pub fn assignment(&self, node: &NodeId) -> Option<Assignment> {
         let node = self.nodes.get(node).filter(|n| n.number != 0)?;
         let (target, models) = (node.document.target, node.models());
@@ -84,20 +83,22 @@ impl Rollouts {
         Some(Assignment { number: node.number, target, at_ms: node.at_ms, rollout, document_rollout, models })
     }
 
-    /// The document that the node ran well under this number (or any) and has kept since, because the one that it was assigned then
-    /// has failed there. `None`: it was its own file, or another document, or a roll-out has the node and sees to that.
+    /// Returns the last good document that a node kept because its current one failed. With `number`, it must have run
+    /// under that assignment.
+    ///
+    /// Returns `None` for the local configuration, or if an active rollout is responsible for the node.
     pub fn kept(&self, node: &NodeId, number: Option<u64>) -> Option<Digest> {
         let node = self.nodes.get(node).filter(|node| node.rollout.is_none())?;
         let (document, has_failed) = (&node.document, node.document.verdict == Some(Verdict::Failure));
         document.ran_well(number).copied().flatten().filter(|kept| has_failed && document.target != Some(*kept))
     }
 
-    /// Whether the node has not reported on its assignment.
+    /// Returns whether the node has yet to report a result for its assignment.
     pub fn is_outstanding(&self, node: &NodeId) -> bool {
         self.outstanding.contains(node)
     }
 
-    /// Whether appending the report would change anything: what comes again need not lie in the log again.
+    /// Returns whether appending `report` would change the state. This keeps repeated reports out of the log.
     pub fn is_news(&self, report: &NodeReport) -> bool {
         let Some(node) = self.nodes.get(&report.node) else { return false };
         let counts =
@@ -105,16 +106,18 @@ impl Rollouts {
         node.is_news(report) || (node.number == report.number && counts())
     }
 
-    /// What a roll-out was created as.
+    /// Returns the parameters with which a rollout was created.
     pub fn created(&self, id: &RolloutId) -> Option<Created<'_>> {
         let Rollout { created, brings, plan, reason, audience, retired, rollback, .. } = self.rollouts.get(id)?;
         let (index, target, model, rollback) = (*created, brings.document(), brings.model(), *rollback);
         Some(Created { index, target, model, plan, reason, audience, retired, rollback })
     }
 
-    /// Of the roll-outs that stand, or run, for nodes of these groups, the newest of each kind counts: of documents, and of
-    /// each model those of a version to use, and those of one to run beside it unless a newer one is of one to use. Of these
-    /// one that this node has nothing from, nor anything newer of the kind, if it is in no other: first those that stand.
+    /// Returns the next rollout that a late-joining node in `groups` should join, unless the node is already in an
+    /// active one.
+    ///
+    /// Only the newest running or completed rollout per slot counts, and a newer primary version cancels a shadow
+    /// version. The node must lack that target and anything newer in its slot. Completed rollouts come first.
     pub fn to_join(&self, node: &NodeId, groups: &[String]) -> Option<&RolloutId> {
         let known = self.nodes.get(node);
         if known.is_some_and(|node| node.rollout.is_some()) {
@@ -138,49 +141,49 @@ impl Rollouts {
         lacking.min_by_key(|(_, (_, r))| (r.stage == Stage::Running, r.created)).map(|(_, (id, _))| *id)
     }
 
-    /// Whether any roll-out takes nodes that turn up later.
+    /// Returns whether any running or completed rollout has an audience for late joiners.
     pub fn has_audience(&self) -> bool {
         self.rollouts.values().any(|r| !r.audience.is_empty() && matches!(r.stage, Stage::Running | Stage::Completed))
     }
 
-    /// Nodes that have not reported on their assignment: what a new controller sends again.
+    /// Returns the nodes that have not reported on their assignment. A new controller resends to these.
     pub fn outstanding(&self) -> impl Iterator<Item = &NodeId> {
         self.outstanding.iter()
     }
 
-    /// Nodes to which something was assigned.
+    /// Returns all nodes that have an assignment.
     pub fn assigned(&self) -> impl Iterator<Item = &NodeId> {
         self.assigned_after(None)
     }
 
-    /// Nodes to which something was assigned, by name, after `after`.
+    /// Returns the nodes that have an assignment, in name order and starting after `after`.
     pub fn assigned_after(&self, after: Option<&NodeId>) -> impl Iterator<Item = &NodeId> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let nodes = self.nodes.range::<NodeId, _>((from, Bound::Unbounded));
         nodes.filter(|(_, node)| node.number != 0).map(|(name, _)| name)
     }
 
-    /// Names the log; `None`: it is empty, or does not begin with its beginning.
+    /// Returns the log's ID, or `None` if the log is empty or lacks its start event.
     pub fn log(&self) -> Option<&str> {
         self.log.as_deref()
     }
 
-    /// Events read, void ones included, and what numbers were raised by: no assignment has a higher number.
+    /// Returns the log index: the number of events read, including rejected ones, plus any raises. No assignment has a
+    /// higher number.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// The lead's epoch and name; a claim takes a higher one. Whoever is not named here has not got the lead.
+    /// Returns the current leader's term and name. A new claim needs a higher term.
     pub fn lead(&self) -> (u64, &str) {
         (self.epoch, &self.lead)
     }
 
-    /// A roll-out in numbers.
     pub fn progress(&self, id: &RolloutId) -> Option<Progress> {
         self.rollouts.get(id).map(Rollout::progress)
     }
 
-    /// All that are remembered.
+    /// Returns the IDs of all rollouts that are still in memory.
     pub fn ids(&self) -> impl Iterator<Item = &RolloutId> {
         self.rollouts.keys()
     }
@@ -190,24 +193,24 @@ impl Rollouts {
         &self.rollouts[id].plan
     }
 
-    /// The roll-out that a node is in, while that is not over.
+    /// Returns the active rollout that a node is a member of.
     pub fn rollout_of(&self, node: &NodeId) -> Option<&RolloutId> {
         self.nodes.get(node)?.rollout.as_ref()
     }
 
-    /// The model of the roll-out that a node is in, while that is not over.
+    /// Returns the model version of the node's active rollout.
     pub fn model_of(&self, node: &NodeId) -> Option<&ModelAssigned> {
         self.rollouts.get(self.rollout_of(node)?)?.brings.model()
     }
 
-    /// The gates of the roll-out that a node is in, while that runs, and what it brings.
+    /// Returns the model version and gates of the node's active rollout, if it has gates.
     pub fn gates_of(&self, node: &NodeId) -> Option<(&ModelAssigned, &Gates)> {
         let rollout = self.rollouts.get(self.rollout_of(node)?)?;
         let gates = Some(&rollout.plan.gates).filter(|gates| !gates.is_empty());
         rollout.brings.model().zip(gates)
     }
 
-    /// Exposed nodes of a roll-out that have not reported and are not absent.
+    /// Returns a rollout's exposed nodes that have neither reported nor been marked absent.
     pub fn silent(&self, id: &RolloutId) -> impl Iterator<Item = &NodeId> {
         self.rollouts.get(id).into_iter().flat_map(Rollout::silent)
     }

@@ -1,47 +1,40 @@
-//! Why an event of the log changes nothing. [pure]
+//! Defines the reasons why an event in the rollout log has no effect. [pure]
 
 use super::event::{Malformed, RolloutId};
 
-/// Why an event changed nothing. It stays in the log; every reader finds it void.
+/// The reason why an event had no effect. The event stays in the log, and every reader rejects it the same way.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Void {
-    /// Another controller has the lead.
-    #[error("epoch {epoch} of {name} is not the lead's: {lead_name} has it with epoch {lead}")]
+    #[error("controller {name} with term {epoch} is not the leader; {lead_name} leads with term {lead}")]
     Fenced {
-        /// The author's.
+        /// The term of the event's author.
         epoch: u64,
-        /// The author.
         name: String,
-        /// The lead's.
+        /// The current leader's term.
         lead: u64,
-        /// Who has it.
         lead_name: String,
     },
-    /// Only a controller, or only an operator does this.
-    #[error("this is not the author's to decide")]
+    /// An operator wrote a controller's event, or the reverse.
+    #[error("the author is not allowed to append this kind of event")]
     Author,
-    /// It breaks a limit.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// There is no such roll-out, or it is forgotten.
-    #[error("there is no roll-out {0}")]
+    /// The rollout never existed, or has been dropped from memory.
+    #[error("there is no rollout {0}")]
     Unknown(RolloutId),
-    /// The id is taken.
-    #[error("roll-out {0} exists with another content: take another id")]
+    #[error("rollout {0} already exists with different content; choose another ID")]
     Exists(RolloutId),
-    /// It has happened already, or the stage does not allow it.
-    #[error("roll-out {0} is not at that point")]
+    /// The event has already been applied, or the rollout's stage does not allow it.
+    #[error("the current state of rollout {0} does not allow this action")]
     Stage(RolloutId),
-    /// Too few successes, too many failures, no approval, or the soak is not over.
-    #[error("roll-out {0} may not go on yet")]
+    /// The wave has too few successes, too many failures, no approval, or an unfinished soak.
+    #[error("rollout {0} is not ready to advance")]
     NotYet(RolloutId),
-    /// It has no members.
-    #[error("roll-out {0} has no nodes: enrol some")]
+    #[error("rollout {0} has no nodes; enroll some first")]
     Empty(RolloutId),
-    /// It has an event before this one.
-    #[error("the log has begun")]
+    /// A start event that is not the first event of the log.
+    #[error("the rollout log has already been started")]
     Begun,
-    /// Too many run.
-    #[error("{0} roll-outs are running, which is the most: abort one, or wait (\"tidegate rollout list\" shows them)")]
+    #[error("the limit of {0} running rollouts is reached; abort one or wait (\"tidegate rollout list\" shows them)")]
     TooMany(usize),
 }

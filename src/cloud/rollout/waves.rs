@@ -1,4 +1,4 @@
-//! One roll-out: the line of its members and the counts of its waves. [pure]
+//! Tracks one rollout: the order of its members, the counters of its waves, and the soak. [pure]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,19 +10,19 @@ use super::{ALL_PPM, FAILURES_KEPT, GROUPS_MAX, Plan, UnixMs, Wave};
 use tidegate_fleet::artefact::ModelAssigned;
 use tidegate_fleet::plan::share_of;
 
-/// A node's place in the line.
+/// A node's sort key in a rollout: a hash, with the name as tiebreaker.
 pub(super) type Place = (u64, NodeId);
 
-/// What a roll-out gives to nodes.
+/// The document or model version that a rollout delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Brings {
-    /// A document; `None`: what the node has by itself.
+    /// A document, or `None` for the local configuration.
     Document(Option<Digest>),
     Model(Arc<ModelAssigned>),
 }
 
 impl Brings {
-    /// What this node gets; `None`: it has no room for it.
+    /// Returns the resulting target for `node`, or `None` if the node is at its model limit.
     pub fn to(&self, node: &Node) -> Option<Given> {
         match self {
             Self::Document(target) => Some(Given::Document(*target)),
@@ -44,7 +44,7 @@ impl Brings {
         }
     }
 
-    /// Whether what is said of it counts.
+    /// Returns whether `report` is about this target.
     fn is_concerned(&self, report: &NodeReport) -> bool {
         match (self, &report.model) {
             (Self::Document(_), None) => true,
@@ -56,36 +56,36 @@ impl Brings {
 
 #[derive(Clone, Debug)]
 struct Member {
-    /// Its assignment's; 0: it waits in the line.
+    /// Number of the node's assignment, or 0 if it has not been exposed yet.
     number: u64,
     verdict: Option<Verdict>,
     absent: bool,
 }
 
-/// How long a wave has had enough successes without a break. Each lead measures on its own clock and adds to what those
-/// before it have measured: clocks are never compared with one another.
+/// Measures how long a wave has continuously had enough successes. Each leader adds time from its own clock, so clocks
+/// are never compared.
 #[derive(Clone, Copy, Debug, Default)]
 struct Soak {
     enough: bool,
-    /// What leads before this one have measured.
+    /// Soak time measured by previous leaders, in milliseconds.
     before_ms: UnixMs,
-    /// Since when this lead measures, on its clock.
+    /// When the current leader started measuring, on its clock.
     since_ms: Option<UnixMs>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Rollout {
     id: RolloutId,
-    /// Its place in the log.
+    /// Log index of the event that created the rollout.
     pub created: u64,
     pub brings: Brings,
     pub plan: Plan,
     pub reason: String,
     pub audience: Audience,
-    /// Those of the audience for whom it does not stand any more.
+    /// The part of the audience for which the rollout is closed.
     pub retired: Audience,
     pub rollback: bool,
-    /// By whoever created it, or by the lead, whichever is later: a draft's day begins here.
+    /// Start of a draft's expiry period: the later of the creator's and the leader's time.
     pub created_ms: UnixMs,
     pub stage: Stage,
     pub paused: Option<String>,
@@ -99,7 +99,7 @@ pub(super) struct Rollout {
     exposed: usize,
     succeeded: usize,
     failed: usize,
-    /// Failures that an operator has accepted by resuming.
+    /// Number of failures that an operator has accepted by resuming.
     accepted: usize,
     absent: usize,
     soak: Soak,
@@ -148,7 +148,7 @@ impl Rollout {
         self.member_count
     }
 
-    /// Whether a report about its exposure would be counted, or ends an absence.
+    /// Returns whether `report` would change a counter or end the node's absence.
     pub fn would_count(&self, report: &NodeReport) -> bool {
         self.members.get(&self.place(&report.node)).is_some_and(|member| {
             self.brings.is_concerned(report)
@@ -158,7 +158,7 @@ impl Rollout {
         })
     }
 
-    /// Puts a node into the line.
+    /// Adds a node to the queue of members.
     pub fn enrol(&mut self, node: &NodeId) {
         let place = self.place(node);
         let member = Member { number: 0, verdict: None, absent: false };
@@ -168,7 +168,7 @@ impl Rollout {
         }
     }
 
-    /// The next nodes of the line that the wave allows.
+    /// Exposes as many queued nodes as the current wave allows, under assignment `number`, and returns them.
     pub fn expose(&mut self, number: u64) -> Vec<NodeId> {
         let mut nodes = Vec::new();
         if self.stage != Stage::Running || self.paused.is_some() {
@@ -186,7 +186,7 @@ impl Rollout {
         nodes
     }
 
-    /// The assignment of an exposed node has another number.
+    /// Updates an exposed node's assignment number from `before` to `number`.
     pub fn renumber(&mut self, node: &NodeId, before: u64, number: u64) {
         let place = self.place(node);
         if let Some(member) = self.members.get_mut(&place).filter(|member| member.number == before) {
@@ -194,13 +194,13 @@ impl Rollout {
         }
     }
 
-    /// Most nodes that the wave exposes.
+    /// Returns the maximum number of nodes that the current wave exposes.
     fn allowed(&self) -> usize {
         let share = self.plan.waves.get(self.wave).map_or(ALL_PPM, |w| w.share_ppm);
         share_of(share, self.member_count).max(1)
     }
 
-    /// Counts a report; one about another number than the exposure's, or about something else, is none.
+    /// Counts a node's verdict. Ignores verdicts on other assignment numbers or other targets.
     pub fn report(&mut self, report: &NodeReport) {
         let place = self.place(&report.node);
         let Some(member) = self.members.get_mut(&place) else { return };
@@ -226,7 +226,7 @@ impl Rollout {
         }
     }
 
-    /// An exposed node that has not reported is not waited for until it does.
+    /// Marks an exposed node without a verdict as absent, so that the wave does not wait for it.
     pub fn miss(&mut self, node: &NodeId) {
         let place = self.place(node);
         let Some(member) = self.members.get_mut(&place) else { return };
@@ -235,7 +235,7 @@ impl Rollout {
         }
     }
 
-    /// A node is gone; its failure stays counted.
+    /// Removes a node from the rollout. If it failed, that failure stays counted.
     pub fn depart(&mut self, node: &NodeId) {
         let place = self.place(node);
         let Some(member) = self.members.remove(&place) else { return };
@@ -248,14 +248,14 @@ impl Rollout {
         }
     }
 
-    /// Whether nodes of these groups that turn up now join it.
+    /// Returns whether a late joiner in `groups` is enrolled in this rollout.
     pub fn takes(&self, groups: &[String]) -> bool {
         matches!(self.stage, Stage::Running | Stage::Completed)
             && self.audience.includes(groups)
             && !self.retired.includes(groups)
     }
 
-    /// It stands no more for these; for an empty audience, for nobody. `false`: it was so already.
+    /// Closes the rollout to late joiners in `from`, or to all if `from` is empty. Returns `false` if nothing changed.
     pub fn retire(&mut self, from: &Audience) -> bool {
         if matches!(self.stage, Stage::Aborted { .. }) || self.audience.is_empty() || self.retired.all {
             return false;
@@ -278,7 +278,7 @@ impl Rollout {
         wave < self.plan.waves.len() && self.approved.insert(wave)
     }
 
-    /// Only the wave that has begun can be declared passed.
+    /// Promotes `wave`, which must be the running wave. Returns `false` if nothing changed.
     pub fn pass(&mut self, wave: usize) -> bool {
         self.stage == Stage::Running && self.wave == wave && self.passed.replace(wave) != Some(wave)
     }
@@ -288,12 +288,13 @@ impl Rollout {
         self.paused.take().is_some()
     }
 
-    /// The wave begins; its soak as well.
+    /// Starts `wave` and resets the soak.
     pub fn begin(&mut self, wave: usize) {
         (self.stage, self.wave, self.soak) = (Stage::Running, wave, Soak::default());
     }
 
-    /// To be called after every change of the counts. The soak goes on from the lead's next event.
+    /// Updates the soak state, and must be called after every counter change. The soak timer starts at the leader's
+    /// next event.
     pub fn count_soak(&mut self) {
         let enough = self.stage == Stage::Running && self.succeeded >= self.needed();
         if !enough {
@@ -302,21 +303,21 @@ impl Rollout {
         self.soak.enough = enough;
     }
 
-    /// The lead has said something, whatever it was, at this time on its clock.
+    /// Starts the soak timer at `at_ms`, the time of any leader event, if the wave has enough successes.
     pub fn lead_spoke(&mut self, at_ms: UnixMs) {
         if self.soak.enough && self.soak.since_ms.is_none() {
             self.soak.since_ms = Some(at_ms);
         }
     }
 
-    /// Another lead with another clock follows: what the one before, who spoke last at `at_ms`, has seen of the soak stays.
+    /// Saves the soak time measured by the outgoing leader up to its last event at `at_ms`.
     pub fn lead_ends(&mut self, at_ms: UnixMs) {
         if let Some(since_ms) = self.soak.since_ms.take() {
             self.soak.before_ms = self.soak.before_ms.saturating_add(at_ms.saturating_sub(since_ms));
         }
     }
 
-    /// Enough have succeeded, and no word of the lead says yet since when.
+    /// Returns whether the wave has enough successes, but no leader event has started the soak timer yet.
     pub fn soak_begins(&self) -> bool {
         self.soak.enough && self.soak.since_ms.is_none() && self.stage == Stage::Running
     }
@@ -331,7 +332,7 @@ impl Rollout {
         share.max(all).max(1)
     }
 
-    /// Whether too many nodes have failed, or so many that enough cannot succeed any more.
+    /// Returns whether failures exceed the plan's limits, or leave too few nodes to reach the required successes.
     pub fn is_past_threshold(&self) -> bool {
         let failed = self.failed - self.accepted.min(self.failed);
         if failed > 0 && self.exposed.saturating_sub(self.failed + self.absent) < self.needed() {
@@ -343,7 +344,7 @@ impl Rollout {
             || share > exposed.saturating_mul(self.plan.failures_share_max_ppm.into())
     }
 
-    /// When the wave has soaked, on the lead's clock; `None`: it is not known yet.
+    /// Returns when the wave's soak ends on the leader's clock, or `None` if the soak has not started.
     pub fn soaked_at_ms(&self) -> Option<UnixMs> {
         if self.passed == Some(self.wave) {
             return Some(0);
@@ -356,7 +357,7 @@ impl Rollout {
         }
     }
 
-    /// Whether the wave after this one may begin, or the roll-out end, but for the soak.
+    /// Returns whether the rollout may advance or complete once the soak is over.
     pub fn may_go_on(&self) -> bool {
         self.stage == Stage::Running && self.paused.is_none() && !self.is_past_threshold() && !self.waits_for_approval()
     }
@@ -370,7 +371,7 @@ impl Rollout {
         self.next_wave().is_some_and(|(next, wave)| wave.approval && !self.approved.contains(&next))
     }
 
-    /// Lets all members go; gives them, and the exposed ones.
+    /// Ends the rollout in `stage` and releases its members. Returns all members, and the exposed ones.
     pub fn end(&mut self, stage: Stage) -> (Vec<NodeId>, Vec<NodeId>) {
         (self.stage, self.paused) = (stage, None);
         self.waiting.clear();
@@ -379,7 +380,7 @@ impl Rollout {
         (members.into_keys().map(|(_, node)| node).collect(), exposed)
     }
 
-    /// Exposed nodes that have not reported; to tell which are absent.
+    /// Returns the exposed nodes that have neither reported nor been marked absent.
     pub fn silent(&self) -> impl Iterator<Item = &NodeId> {
         let silent = |m: &Member| m.number != 0 && m.verdict.is_none() && !m.absent;
         self.members.iter().filter(move |(_, m)| silent(m)).map(|((_, node), _)| node)

@@ -1,8 +1,8 @@
-//! Completed files go to a bucket of S3, or of what speaks as it does, and are gone here once it has them.
+//! Uploads completed files to an S3-compatible bucket and then deletes them locally.
 //!
-//! What lies in a lane's directory is what is still to go, so nothing else is remembered: whatever ends in between, a file goes once more,
-//! under the same name and with the same content. The name has a part of the content's hash in it, so that processes with directories of
-//! their own, whose files are numbered alike, do not write over each other's.
+//! The files in a lane's directory are the upload queue, so no other state is kept. After an interruption, a file is
+//! uploaded again with the same name and content. Object names include part of the content hash. This keeps processes
+//! that have separate directories, and thus the same file numbers, from overwriting each other's objects.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -29,76 +29,64 @@ use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::FilesSink;
 
-/// What a lane's board calls it. Events are stored without it, so it makes no lane unready.
+/// Component name under which upload problems appear in a lane's status. They do not affect readiness, because events
+/// are stored without the bucket.
 pub const PART: &str = "bucket";
 
-/// How often it is looked for completed files.
+/// Interval between scans for completed files.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Time for an answer besides the time for the bytes, and the slowest link that a file is sent over.
+/// Base timeout of an upload. The transfer time at [`SLOWEST_BYTES_PER_SECOND`] is added to it.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 const SLOWEST_BYTES_PER_SECOND: u64 = 64 << 10;
 
-/// How long a signature counts: until the server has read the request's head.
+/// Validity of a presigned URL. It only has to last until the server has read the request headers.
 const SIGNED_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// The server proves the content with it (S3 API, PutObject).
+/// Header that makes the server verify the uploaded content (S3 API, PutObject).
 const CHECKSUM: &str = "x-amz-checksum-sha256";
 
-/// Longest refusal that is read.
+/// Maximum number of bytes read from the body of an error response.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 
-/// Why a file is still here.
+/// Error from uploading a file. The file stays on the local disk.
 #[derive(Debug, thiserror::Error)]
 pub enum BucketError {
-    /// The file.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
-        /// What was tried.
         action: &'static str,
-        /// With which file or directory.
         path: PathBuf,
-        /// The system's answer.
         source: io::Error,
     },
-    /// There is no key.
     #[error(
-        "there is no key for [[sink]] bucket: write access_key and secret_key_file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        "the [[sink]] bucket has no credentials; set access_key and secret_key_file, or AWS_ACCESS_KEY_ID and \
+         AWS_SECRET_ACCESS_KEY"
     )]
     NoKey,
-    /// The file with the secret one.
     #[error("cannot read [[sink]] secret_key_file {}: {reason}", path.display())]
     Secret {
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         reason: String,
     },
-    /// The file with the authorities to trust.
     #[error("{0}; check ca_file of the [[sink]]")]
     Trust(#[from] TlsError),
-    /// The server says no, or nothing.
-    #[error("{bucket} does not take {name}: {why}; it stays here and is tried again")]
+    #[error("cannot upload to {bucket} ({name}): {why}; the file is kept and the upload will be retried")]
     Refused {
-        /// The bucket.
         bucket: String,
-        /// The file's name there.
         name: String,
-        /// What happened.
         why: String,
     },
 }
 
-/// The files of one sink on their way.
+/// Background task that uploads the completed files of one sink.
 pub struct Uploads {
-    /// The sink.
     pub config: FilesSink,
-    /// Its lanes; the claim says whether this process writes the lane's.
+    /// Lanes of the sink. Files are uploaded only for lanes whose lock this process holds.
     pub lanes: Vec<(LaneBoard, Meters, Claim)>,
 }
 
 impl Uploads {
-    /// Sends every completed file until `stopping`; one that is under way then is sent again after the next start.
+    /// Uploads completed files until `stopping` is canceled. An interrupted upload is repeated after the next start.
     pub async fn run(self, stopping: CancellationToken) {
         let Some(url) = self.config.bucket.clone() else { return };
         let (this, mut backoff, mut wait) = (Arc::new(self), Backoff::default(), LOOK_EVERY);
@@ -113,7 +101,7 @@ impl Uploads {
         }
     }
 
-    /// Whether everything that was there went.
+    /// Uploads the completed files of all lanes that this process owns. Returns `false` if any upload failed.
     fn all(&self, url: &str, stopping: &CancellationToken) -> bool {
         let mut is_done = true;
         for (board, meters, _) in self.lanes.iter().filter(|(_, _, claim)| claim.is_held()) {
@@ -148,11 +136,11 @@ impl Uploads {
     }
 }
 
-/// The bucket, with what opens it. Files with keys are read each time, so that replaced ones take effect.
+/// S3 client for one bucket. It is rebuilt for each round of uploads, so that rotated key files take effect.
 struct There {
     agent: Agent,
     bucket: Bucket,
-    /// What names begin with.
+    /// Prefix of all object names: empty, or ending in `/`.
     prefix: String,
     key: Credentials,
     url: String,
@@ -160,8 +148,8 @@ struct There {
 
 impl There {
     fn new(url: &str, config: &FilesSink) -> Result<Self, BucketError> {
-        let refused = |why: String| BucketError::Refused { bucket: url.to_owned(), name: "anything".to_owned(), why };
-        // config::urls has checked it.
+        let refused = |why: String| BucketError::Refused { bucket: url.to_owned(), name: "any file".to_owned(), why };
+        // The URL was validated by `config::urls`.
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         let (host, path) = rest.split_once('/').unwrap_or_default();
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
@@ -173,7 +161,7 @@ impl There {
         Ok(Self { agent, bucket, prefix, key: key(config)?, url: url.to_owned() })
     }
 
-    /// Returns once the bucket has the file.
+    /// Uploads a file and blocks until the bucket has stored it.
     fn put(&self, lane: &str, name: &str, path: &Path) -> Result<(), BucketError> {
         let (hash, bytes) = digest(path).map_err(io("read", path))?;
         let name = name.strip_suffix(ENDING).unwrap_or(name);
@@ -183,12 +171,13 @@ impl There {
         let sum = STANDARD.encode(&hash);
         let mut answer = self.send(&name, path, bytes, Some(&sum))?;
         if answer.status() == StatusCode::NOT_IMPLEMENTED {
-            // A server that refuses what it does not know.
+            // Some servers reject headers that they do not support, so retry without the checksum.
             answer = self.send(&name, path, bytes, None)?;
         }
         if answer.status().is_success() {
-            // What S3 has got has an ETag (S3 API, PutObject). A console answers 200 to whatever is sent there, and keeps nothing.
-            let other = || self.refused(&name, "what answers there is not S3; is it the server's console?".to_owned());
+            // S3 returns an ETag for every stored object (S3 API, PutObject). A web console returns 200 for any request
+            // and stores nothing.
+            let other = || self.refused(&name, "the response is not from S3 (is this the URL of the server's web console?)".to_owned());
             return answer.headers().get(ETAG).map(|_| ()).ok_or_else(other);
         }
         let mut text = String::new();
@@ -216,11 +205,11 @@ impl There {
     }
 }
 
-/// What a refusal says: S3 puts a code and a sentence into XML.
+/// Extracts the code and the message from an S3 XML error response.
 fn said(text: &str) -> String {
     let of = |tag: &str| Some(text.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0.to_owned());
     let parts: Vec<String> = [of("Code"), of("Message")].into_iter().flatten().collect();
-    if parts.is_empty() { "refused".to_owned() } else { parts.join(": ") }
+    if parts.is_empty() { "request rejected".to_owned() } else { parts.join(": ") }
 }
 
 fn key(config: &FilesSink) -> Result<Credentials, BucketError> {
@@ -230,7 +219,7 @@ fn key(config: &FilesSink) -> Result<Credentials, BucketError> {
         Some(path) => http::secret(path).map_err(|reason| BucketError::Secret { path: path.clone(), reason })?,
         None => of("AWS_SECRET_ACCESS_KEY").ok_or(BucketError::NoKey)?,
     };
-    // It belongs to a key of the environment.
+    // The session token is only valid with the access key from the environment.
     let token = of("AWS_SESSION_TOKEN").filter(|_| config.access_key.is_none());
     Ok(match token {
         Some(token) => Credentials::new_with_token(id, secret, token),
@@ -238,7 +227,7 @@ fn key(config: &FilesSink) -> Result<Credentials, BucketError> {
     })
 }
 
-/// SHA-256 of a file, and its length.
+/// Returns the SHA-256 hash of a file and its length in bytes.
 fn digest(path: &Path) -> io::Result<(Vec<u8>, u64)> {
     let (mut file, mut hash, mut buffer, mut bytes) = (File::open(path)?, Context::new(&SHA256), vec![0; 64 << 10], 0);
     loop {
@@ -277,7 +266,7 @@ mod tests {
         };
         let uploads = Uploads { config, lanes: Vec::new() };
         let meters = AllMeters::new(&Metrics::default()).of(("lane", "files"));
-        // Whoever is sent on finds a page.
+        // A client that follows the redirect gets an HTML page.
         let stays = |answer: &'static str| {
             fs::write(&path, "one event").unwrap();
             let page = ("200 OK\r\netag: \"page\"", "<html>");

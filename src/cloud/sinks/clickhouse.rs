@@ -1,11 +1,12 @@
-//! A table of ClickHouse as a sink, over its HTTP interface.
+//! Stores events in a ClickHouse table through the HTTP interface.
 //!
-//! ClickHouse has no transactions: a commit is an insert of rows, and then one of the account. What is killed between them comes again and
-//! is written twice; such rows have the same place in Pulsar, which is a part of the table's key, so that ClickHouse makes one of them when
-//! it merges, and at once for whoever asks with `final`. An insert that a proxy sends twice has a token, and counts once.
+//! ClickHouse has no transactions, so a commit inserts the rows first and the checkpoint second. After a crash in
+//! between, the events are redelivered and inserted twice. Duplicate rows have the same Pulsar position, which is part
+//! of the table's key, so ClickHouse collapses them when it merges, or immediately in queries with `final`. Each insert
+//! carries a deduplication token, so an insert that a proxy repeats counts once.
 //!
-//! Nobody can lock a lane there. Whoever is given its partitions by Pulsar stores it (`consume`), and starts over from the newest account
-//! when that is not his own last one.
+//! A lane cannot be locked in ClickHouse. The process to which Pulsar assigns the partitions stores the lane (see
+//! `partition_consumer`). It restarts from the newest checkpoint if another process wrote that checkpoint.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -26,19 +27,21 @@ use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::ClickHouseSink;
 
-/// Time for an answer, merges of a busy server included.
+/// Timeout of a ClickHouse request, long enough for a server that is busy merging.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
 
-/// Longest answer that is read: the accounts of a hundred thousand streams.
+/// Maximum size of a response body in bytes, enough for the checkpoints of 100,000 streams.
 const ANSWER_BYTES_MAX: u64 = 256 << 20;
 
-/// How lines are read: JSON of any kind becomes text, as it was sent. `async_insert` would answer before anything is stored.
+/// Settings for inserts. JSON values of any type are stored as text, exactly as sent. `async_insert` is off because it
+/// would respond before anything is stored.
 const READING: &str = "async_insert = 0, input_format_skip_unknown_fields = 1, input_format_null_as_default = 1, \
     date_time_input_format = 'best_effort', input_format_json_read_numbers_as_strings = 1, \
     input_format_json_read_bools_as_strings = 1, input_format_json_read_arrays_as_strings = 1, \
     input_format_json_read_objects_as_strings = 1";
 
-/// The tables; `{}` is the name. Tokens of this many inserts are remembered.
+/// Statements that create the tables, with `{}` for the table name. `non_replicated_deduplication_window` is the number
+/// of insert tokens that the server remembers.
 const TABLES: [&str; 3] = [
     "create table if not exists {} (node LowCardinality(String), incarnation LowCardinality(String), lane LowCardinality(String), \
        seq UInt64, subject String, device String alias subject, type LowCardinality(String), time DateTime64(3, 'UTC'), late Bool, \
@@ -52,60 +55,47 @@ const TABLES: [&str; 3] = [
      engine = ReplacingMergeTree(number) order by (subscription, lane, stream)",
 ];
 
-/// Why events cannot be stored in the table now.
+/// Error from the ClickHouse sink.
 #[derive(Debug, thiserror::Error)]
 pub enum ClickHouseError {
-    /// The server is away, or says no.
-    #[error("{url}: {action}: {why}; nothing is lost: it is tried again, and Pulsar keeps the events")]
+    /// The server is unreachable or rejected the request.
+    #[error("ClickHouse at {url}: {action}: {why}; nothing is lost, Pulsar keeps the events until a retry succeeds")]
     Failed {
-        /// The server.
         url: String,
-        /// What was tried.
         action: &'static str,
-        /// What happened.
         why: String,
     },
-    /// The password's file cannot be used.
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
     Password {
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         reason: String,
     },
-    /// The file with the authorities to trust.
     #[error("{0}; check ca_file of the [[sink]]")]
     Trust(#[from] TlsError),
-    /// Another process had the lane meanwhile.
-    #[error("{url}: another process has stored this lane in {table} meanwhile; going on from its account")]
+    #[error("ClickHouse at {url}: another process has written this lane to table {table}; resuming from that process's \
+         checkpoint")]
     Overtaken {
-        /// The server.
         url: String,
-        /// The table.
         table: String,
     },
-    /// The account cannot be read.
     #[error(
-        "{url}: {table}_streams: {source}; use the version that wrote it, or delete the rows of this lane: then the audit begins anew"
+        "ClickHouse at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote \
+         it, or delete this lane's rows to restart the audit"
     )]
     Account {
-        /// The server.
         url: String,
-        /// The table.
         table: String,
-        /// What is wrong.
         source: SnapshotError,
     },
 }
 
-/// The server's refusal, or why there is none.
+/// Error response from ClickHouse, or a transport failure.
 struct No {
-    /// ClickHouse's number for it; 0: it did not answer.
+    /// ClickHouse error code, or 0 if the server sent none.
     code: u32,
     why: String,
 }
 
-/// The server.
 struct Server {
     agent: Agent,
     config: ClickHouseSink,
@@ -113,14 +103,15 @@ struct Server {
 }
 
 impl Server {
-    /// Connects to nothing yet. Files are read each time, so that replaced ones take effect.
+    /// Creates a client without connecting. Reads the password and CA files on every call, so that rotated files take
+    /// effect.
     fn new(config: &ClickHouseSink) -> Result<Self, ClickHouseError> {
         let agent = http::agent(config.ca_file.as_deref(), ANSWER_MAX)?;
         let password = config.password_file.as_deref().map(password).transpose()?;
         Ok(Self { agent, config: config.clone(), password })
     }
 
-    /// Asks `query`, with `data` behind it.
+    /// Sends `query` with `data` as the request body and returns the response body.
     fn ask(&self, query: &str, data: &[u8]) -> Result<String, No> {
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let ClickHouseSink { url, database, user, .. } = &self.config;
@@ -151,30 +142,30 @@ fn password(path: &Path) -> Result<String, ClickHouseError> {
     http::secret(path).map_err(|reason| ClickHouseError::Password { path: path.to_owned(), reason })
 }
 
-/// Whether the server lets us in.
+/// Checks that the server is reachable and accepts the credentials.
 pub fn look(config: &ClickHouseSink) -> Result<(), ClickHouseError> {
     let server = Server::new(config)?;
-    server.ask("select 1", b"").map(|_| ()).map_err(server.failed("cannot ask"))
+    server.ask("select 1", b"").map(|_| ()).map_err(server.failed("cannot run a test query"))
 }
 
 struct Table {
     server: Server,
     subscription: String,
     lane: String,
-    /// Of the last commit.
+    /// Number of the last commit that this process made or resumed from.
     number: u64,
-    /// Of the account that was told last.
+    /// Commit number of the last checkpoint that was reported to the caller.
     shown: u64,
     lines: Vec<u8>,
-    /// Where each line ends.
+    /// End offset of each line in `lines`.
     ends: Vec<usize>,
 }
 
-/// Opens `lane` at its last commit; makes the tables if they are not there.
+/// Opens `lane` at its last commit. Creates missing tables.
 pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<Opened, SinkError> {
     let server = Server::new(config)?;
     for table in TABLES {
-        server.ask(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot make the tables"))?;
+        server.ask(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
     }
     let (number, account) = kept(&server, subscription, lane)?;
     let (subscription, lane) = (subscription.to_owned(), lane.to_owned());
@@ -182,12 +173,12 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<O
     Ok(Opened::Here(Box::new(table), account))
 }
 
-/// The number of the last commit of `lane`, and the account that it has kept.
+/// Loads the number and the checkpoint of the last commit of `lane`.
 fn kept(server: &Server, subscription: &str, lane: &str) -> Result<(u64, Account), ClickHouseError> {
     let (table, whose) = (&server.config.table, whose(subscription, lane));
     let query =
         format!("select stream = '', number, state from {table}_streams final where {whose} format TabSeparated");
-    let kept = server.ask(&query, b"").map_err(server.failed("cannot read what is stored"))?;
+    let kept = server.ask(&query, b"").map_err(server.failed("cannot read the checkpoint"))?;
     let (mut number, mut head, mut streams) = (0, None, Vec::new());
     for line in kept.lines() {
         let mut columns = line.split('\t');
@@ -205,13 +196,15 @@ fn kept(server: &Server, subscription: &str, lane: &str) -> Result<(u64, Account
     Ok((number, account.map_err(|source| ClickHouseError::Account { url, table, source })?))
 }
 
-/// Neither has a quote in it: Pulsar's names and ours.
+/// Builds the `where` condition for one lane. Needs no escaping, because subscription and lane names cannot contain
+/// quotes.
 fn whose(subscription: &str, lane: &str) -> String {
     format!("subscription = '{subscription}' and lane = '{lane}'")
 }
 
 impl Table {
-    /// Another process may have had the lane while Pulsar gave this one nothing.
+    /// Fails if the newest checkpoint is not this process's own. Another process may have stored the lane while this
+    /// one received nothing from Pulsar.
     fn expect_own_account(&self) -> Result<(), ClickHouseError> {
         let ClickHouseSink { url, table, .. } = &self.server.config;
         match self.newest()? == Some(self.number) {
@@ -220,15 +213,15 @@ impl Table {
         }
     }
 
-    /// The number of the newest account of this lane.
+    /// Returns the commit number of the lane's newest checkpoint.
     fn newest(&self) -> Result<Option<u64>, ClickHouseError> {
         let (table, whose) = (&self.server.config.table, whose(&self.subscription, &self.lane));
         let query = format!("select max(number) from {table}_streams where {whose} and stream = ''");
-        let newest = self.server.ask(&query, b"").map_err(self.server.failed("cannot read the account"))?;
+        let newest = self.server.ask(&query, b"").map_err(self.server.failed("cannot read the checkpoint number"))?;
         Ok(newest.trim().parse().ok())
     }
 
-    /// Stores all lines at once. Where one of them is refused, both halves by themselves, and so on down to it.
+    /// Inserts all buffered lines in one request. If ClickHouse rejects a row, bisects the batch to isolate that row.
     fn store(&self) -> Result<Option<Refused>, ClickHouseError> {
         let table = &self.server.config.table;
         let mut refused: Option<Refused> = None;
@@ -240,7 +233,7 @@ impl Table {
             );
             match self.server.ask(&query, self.part(&part)) {
                 Ok(_) => {}
-                Err(no) if !is_about_a_row(no.code) => return Err(self.server.failed("cannot store")(no)),
+                Err(no) if !is_about_a_row(no.code) => return Err(self.server.failed("cannot store events")(no)),
                 Err(_) if part.len() > 1 => {
                     let middle = part.start + part.len() / 2;
                     left.extend([middle..part.end, part.start..middle]);
@@ -261,7 +254,8 @@ impl Table {
     }
 
     fn reject(&self, line: &[u8], reason: &str) -> Result<(), ClickHouseError> {
-        /// The rest is passed over: what a device may write into JSON, no number of ours and no text can always hold.
+        /// Fields needed for a rejected row. Other fields are skipped, because device JSON may hold values that fit no
+        /// Rust number or string.
         #[derive(Deserialize)]
         struct Key<'l> {
             lane: &'l str,
@@ -271,7 +265,7 @@ impl Table {
         let Key { lane, place } = serde_json::from_str(&line).unwrap_or(Key { lane: &self.lane, place: "" });
         let row = serde_json::json!({ "lane": lane, "place": place, "line": line.trim_end(), "reason": reason });
         let query = format!("insert into {}_rejected settings {READING} format JSONEachRow", self.server.config.table);
-        self.server.ask(&query, row.to_string().as_bytes()).map_err(self.server.failed("cannot keep aside"))?;
+        self.server.ask(&query, row.to_string().as_bytes()).map_err(self.server.failed("cannot store a rejected event"))?;
         Ok(())
     }
 
@@ -280,7 +274,7 @@ impl Table {
         let time = |ms| Timestamp::from_unix_ms(ms).to_string();
         let mut head = Vec::new();
         account.save_head(&mut head);
-        // The head stands under the name that no stream has, with the events that belong to none.
+        // The checkpoint header uses the empty stream name, and counts the events that belong to no stream.
         let mut rows = serde_json::json!({
             "subscription": subscription, "lane": lane, "stream": "", "delivered": account.without_stream, "missing": 0,
             "last_at": time(0), "number": number, "state": STANDARD.encode(head),
@@ -295,7 +289,7 @@ impl Table {
             let _ = write!(rows, "\n{row}");
         }
         let query = format!("insert into {}_streams settings {READING} format JSONEachRow", self.server.config.table);
-        self.server.ask(&query, rows.as_bytes()).map_err(self.server.failed("cannot keep the account"))?;
+        self.server.ask(&query, rows.as_bytes()).map_err(self.server.failed("cannot store the checkpoint"))?;
         Ok(())
     }
 }
@@ -314,7 +308,7 @@ impl LaneSink for Table {
         let (partition, at) = event.at;
         let place = format!("{{\"place\":\"{partition}:{}:{}:{}\",", at.entry.ledger, at.entry.entry, at.index);
         self.lines.extend_from_slice(place.as_bytes());
-        // A line is an object with fields.
+        // Drop the line's opening brace: a line is always a non-empty JSON object.
         self.lines.extend_from_slice(event.line.get(1..).unwrap_or_default());
         self.ends.push(self.lines.len());
         Ok((self.lines.len() - before) as u64)
@@ -328,7 +322,8 @@ impl LaneSink for Table {
         None
     }
 
-    /// Its own account stays what it was: to store, this process has to begin anew, with its consumers, from the newest one.
+    /// Returns a newer checkpoint without adopting it. Before this process can commit again, it must reopen the lane
+    /// and its consumers from that checkpoint.
     fn look(&mut self) -> Result<Option<Account>, SinkError> {
         if self.newest()? == Some(self.shown) {
             return Ok(None);
@@ -351,8 +346,10 @@ impl LaneSink for Table {
     }
 }
 
-/// Whether the server refuses a row for what it holds, by its numbers (`errorCodeToName`, version 26.5): `CANNOT_PARSE_…` and what else
-/// is said of values, and `VIOLATED_CONSTRAINT` (469).
+/// Returns whether a ClickHouse error code blames the content of a row.
+///
+/// The codes are from `errorCodeToName` in version 26.5: `CANNOT_PARSE_…`, other value errors, and
+/// `VIOLATED_CONSTRAINT` (469).
 fn is_about_a_row(code: u32) -> bool {
     const CODES: [u32; 23] =
         [6, 25, 26, 27, 38, 41, 53, 69, 70, 72, 117, 131, 321, 349, 376, 407, 441, 467, 469, 632, 675, 676, 691];

@@ -1,8 +1,9 @@
-//! Compressed NDJSON files, one directory per lane.
+//! Writes events to compressed NDJSON files, with one directory per lane.
 //!
-//! A file is a sequence of zstd frames (`zstdcat` reads them as one). It is called `….partial` while it grows.
-//! A commit ends a frame, syncs the file, and then replaces the state file, which says how many of the file's bytes
-//! count. What lies beyond them was never acknowledged to Pulsar and comes again, so it is cut off at the next start.
+//! A file is a sequence of zstd frames, which `zstdcat` reads as one stream. Its name ends in `.partial` until it is
+//! complete. A commit ends the frame, syncs the file, and then replaces the state file, which records the committed
+//! length. Bytes beyond that length were never acknowledged to Pulsar and will be redelivered, so they are truncated at
+//! the next start.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -17,52 +18,46 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_config::cloud::FilesSink;
 
-/// Ending of a file that still grows.
+/// Suffix of a file that is still being written.
 pub const PARTIAL: &str = ".partial";
-/// What is added to the name of a file whose content cannot be vouched for.
+/// Suffix added to a file whose content could not be validated during recovery.
 const DAMAGED: &str = ".damaged";
-/// Ending of a completed file.
+/// Extension of a completed file.
 pub const ENDING: &str = ".ndjson.zst";
 
-/// Compressed bytes gathered before they are handed to the system: what zstd itself suggests.
+/// Size of the compressor's output buffer in bytes, as recommended by zstd.
 const OUT_BYTES: usize = 128 << 10;
 
-/// Why a lane's files cannot be written or read. After one, open the lane again.
+/// Error from reading or writing a lane's files. The lane must be reopened afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {
-    /// The system refused.
-    #[error("{action} {}: {source}; nothing is lost: it is tried again, and Pulsar keeps the events", path.display())]
+    #[error("{action} {}: {source}; nothing is lost, Pulsar keeps the events until a retry succeeds", path.display())]
     Io {
-        /// What was tried.
         action: &'static str,
-        /// With which file or directory.
         path: PathBuf,
-        /// Its answer.
         source: io::Error,
     },
-    /// The state file is there and cannot be used.
+    /// The state file exists but is damaged or has an unsupported format.
     #[error(
-        "{} {reason}; restore it from a copy, or remove it to go on without it: \
-         then events that Pulsar delivers again are stored a second time", path.display()
+        "state file {} {reason}; restore it from a backup, or remove it and accept that redelivered events are \
+         stored twice", path.display()
     )]
     State {
-        /// The state file.
         path: PathBuf,
-        /// What is wrong with it.
         reason: String,
     },
 }
 
-/// What a commit did.
+/// Outcome of [`LaneFiles::commit`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Committed {
-    /// Compressed bytes it made durable.
+    /// Compressed bytes made durable by this commit.
     pub bytes: u64,
-    /// The file was completed with it.
+    /// Whether this commit completed the file.
     pub rotated: bool,
 }
 
-/// The files of one lane.
+/// Writer for the compressed files and the state file of one lane.
 pub struct LaneFiles {
     dir: PathBuf,
     config: FilesSink,
@@ -77,19 +72,20 @@ pub struct LaneFiles {
 struct Open {
     file: File,
     path: PathBuf,
-    /// With what is not committed.
+    /// File length in bytes, including uncommitted data.
     length: u64,
     rotate_at: Instant,
 }
 
 impl LaneFiles {
-    /// Opens the lane's directory below `config.dir` and brings it to its last commit.
-    /// With it, the snapshot of that commit; `None`: there was no commit.
+    /// Opens the lane's directory under `config.dir` and rolls it back to its last commit.
+    ///
+    /// Also returns the snapshot of that commit, or `None` if nothing has been committed.
     pub fn open(config: &FilesSink, lane: &str, clock: &Clock) -> Result<(Self, Option<Vec<u8>>), FilesError> {
         let dir = config.dir.join(lane);
-        files::create_dir_durable(&dir).map_err(failed("cannot make directory", &dir))?;
+        files::create_dir_durable(&dir).map_err(failed("cannot create directory", &dir))?;
         let (state, snapshot, has_state) = match state::read(&dir) {
-            // Empty: written below, and no commit since.
+            // An empty snapshot is the initial state written below, with no commit since.
             Ok(Some((state, snapshot))) => (state, Some(snapshot).filter(|s| !s.is_empty()), true),
             Ok(None) => (State::default(), None, false),
             Err(StateError::Io(e)) => return Err(failed("cannot read", &dir.join(state::FILE))(e)),
@@ -103,7 +99,7 @@ impl LaneFiles {
         let mut lane = Self { dir, config, clock, state, open: None, encoder, in_frame: false, out };
         lane.recover(has_state)?;
         if !has_state {
-            // From here on a file that the state does not name was never committed.
+            // Once a state file exists, any partial file that it does not name is known to be uncommitted.
             lane.write_state(&[])?;
         }
         Ok((lane, snapshot))
@@ -121,9 +117,11 @@ impl LaneFiles {
                 continue;
             };
             if !has_state {
-                // Only the state tells how much of it was acknowledged to Pulsar, which will not send that again.
+                // Without the state file, the acknowledged length is unknown. Keep the file, because Pulsar will not
+                // redeliver that part.
                 let aside = self.dir.join(format!("{complete}{DAMAGED}"));
-                tracing::warn!(file = %aside.display(), "keeping a file whose state is gone: events in it may be stored twice");
+                tracing::warn!(file = %aside.display(), "found a partial file without a state file; keeping it as damaged, and its events may be stored \
+                     twice");
                 fs::rename(entry.path(), &aside).map_err(failed("cannot rename", &entry.path()))?;
             } else {
                 tracing::info!(file = %entry.path().display(), "removing a file that was never committed");
@@ -137,17 +135,18 @@ impl LaneFiles {
         }
     }
 
-    /// Cuts the file that was being written back to its last commit.
+    /// Reopens the partial file and truncates it to its committed length.
     fn reopen(&mut self, current: Current) -> Result<(), FilesError> {
         let path = self.partial(&current.name);
         let file = match OpenOptions::new().append(true).open(&path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                // The process ended between the renaming of a complete file and the note that it is complete.
-                // With a bucket it may be there already.
+                // The process stopped after renaming the completed file but before updating the state file. If a bucket
+                // is configured, the file may already have been uploaded and deleted.
                 if self.config.bucket.is_none() && !self.dir.join(&current.name).exists() {
                     tracing::error!(file = %path.display(), bytes = current.committed,
-                        "a file with stored events is gone; they were acknowledged and are not stored again");
+                        "a file with committed events is missing; Pulsar will not redeliver them because they were \
+                         acknowledged");
                 }
                 self.state.current = None;
                 return Ok(());
@@ -157,20 +156,20 @@ impl LaneFiles {
         let length = file.metadata().map_err(failed("cannot read the size of", &path))?.len();
         if length < current.committed {
             tracing::error!(file = %path.display(), length, committed = current.committed,
-                "a file is shorter than what was stored in it; what is left is kept as a damaged file");
+                "a sink file is shorter than its committed length; keeping the remainder as a damaged file");
             let aside = self.dir.join(format!("{}{DAMAGED}", current.name));
             fs::rename(&path, &aside).map_err(failed("cannot rename", &path))?;
             self.state.current = None;
             return Ok(());
         }
-        file.set_len(current.committed).map_err(failed("cannot cut", &path))?;
+        file.set_len(current.committed).map_err(failed("cannot truncate", &path))?;
         let age = u64::try_from(self.clock.unix_ms().saturating_sub(current.opened_ms)).unwrap_or(0);
         let left = self.config.rotate_after.saturating_sub(Duration::from_millis(age));
         self.open = Some(Open { file, path, length: current.committed, rotate_at: Instant::now() + left });
         Ok(())
     }
 
-    /// Adds whole lines. They count after the next [`LaneFiles::commit`].
+    /// Appends complete lines. They become durable with the next [`LaneFiles::commit`].
     pub fn write(&mut self, lines: &[u8]) -> Result<(), FilesError> {
         if lines.is_empty() {
             return Ok(());
@@ -179,13 +178,13 @@ impl LaneFiles {
             self.begin_file()?;
         }
         if !self.in_frame {
-            self.encoder.reinit().map_err(failed("cannot compress for", &self.dir))?;
+            self.encoder.reinit().map_err(failed("cannot compress events for", &self.dir))?;
             self.in_frame = true;
         }
         let mut input = InBuffer::around(lines);
         while input.pos() < lines.len() {
             let mut output = OutBuffer::around_pos(&mut self.out, 0);
-            self.encoder.run(&mut input, &mut output).map_err(failed("cannot compress for", &self.dir))?;
+            self.encoder.run(&mut input, &mut output).map_err(failed("cannot compress events for", &self.dir))?;
             self.put_out()?;
         }
         Ok(())
@@ -209,7 +208,7 @@ impl LaneFiles {
         Ok(done)
     }
 
-    /// When the open file gets old enough to be completed by a commit.
+    /// Returns the time after which a commit completes the open file because of its age.
     pub fn rotate_at(&self) -> Option<Instant> {
         self.open.as_ref().map(|o| o.rotate_at)
     }
@@ -238,7 +237,7 @@ impl LaneFiles {
     fn end_frame(&mut self) -> Result<(), FilesError> {
         while self.in_frame {
             let mut output = OutBuffer::around_pos(&mut self.out, 0);
-            let left = self.encoder.finish(&mut output, false).map_err(failed("cannot compress for", &self.dir))?;
+            let left = self.encoder.finish(&mut output, false).map_err(failed("cannot compress events for", &self.dir))?;
             self.put_out()?;
             self.in_frame = left > 0;
         }
@@ -263,11 +262,11 @@ impl LaneFiles {
     }
 }
 
-/// Names of a lane's completed files, oldest first.
+/// Returns the names of a lane's completed files, oldest first.
 pub fn completed(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     let entries = match fs::read_dir(dir) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(names), // nothing came yet
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(names), // the lane has no events yet
         entries => entries?,
     };
     for entry in entries {
@@ -282,12 +281,12 @@ pub fn completed(dir: &Path) -> io::Result<Vec<String>> {
 
 fn encoder(level: i32) -> io::Result<Encoder<'static>> {
     let mut encoder = Encoder::new(level)?;
-    // So that damage to a stored file is seen when it is read.
+    // Frame checksums let readers detect a corrupted file.
     encoder.set_parameter(CParameter::ChecksumFlag(true))?;
     Ok(encoder)
 }
 
-/// The number in `2026-11-23T06-00-00Z-000001.ndjson.zst`, complete or not.
+/// Extracts the file number from a name such as `2026-11-23T06-00-00Z-000001.ndjson.zst`, with or without a suffix.
 fn number_of(name: &str) -> Option<u64> {
     name.split_once(ENDING)?.0.rsplit('-').next()?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! What sinks that speak HTTP have in common.
+//! HTTP client setup shared by the ClickHouse sink and the bucket uploader.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,16 +8,18 @@ use ureq::Agent;
 use tidegate_common::security::tls::{self, TlsError};
 pub use tidegate_common::sys::files::secret;
 
-/// Time to connect.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
-/// Connects to nothing yet. Trusts the authorities in `ca_file` and nobody else; without a file, the public ones. A whole answer
-/// may take `answer_max`, unless a request says otherwise.
+/// Builds an HTTP client without connecting.
+///
+/// The client trusts only the CA certificates in `ca_file`, or the public roots if there is no file. `answer_max` is
+/// the default timeout for a whole request.
 pub fn agent(ca_file: Option<&Path>, answer_max: Duration) -> Result<Agent, TlsError> {
     let agent = Agent::config_builder()
         .tls_config(tls::web(ca_file)?)
         .http_status_as_error(false)
-        // What is sent on arrives without its data, as a GET: the answer to that says nothing of what was to be stored.
+        // A redirected request becomes a GET without the body, so its response would not prove that anything was
+        // stored.
         .max_redirects(0)
         .proxy(None)
         .timeout_connect(Some(CONNECT_MAX))
@@ -35,7 +37,8 @@ pub mod testing {
 
     use tidegate_common::sys::tasks;
 
-    /// Answers each request, which it is given with its body, with a status and perhaps more lines of a head, and with a text.
+    /// Starts an HTTP server. `answer` maps each request, including its body, to a status with optional header lines,
+    /// and a body.
     pub fn server(answer: impl Fn(&str) -> (&'static str, &'static str) + Send + 'static) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();

@@ -1,5 +1,6 @@
-//! Files as a sink: gathers lines, and keeps the account in the lane's state file. One process at a time writes in a lane's
-//! directory; others wait for its end.
+//! Implements [`LaneSink`] for NDJSON files, with the checkpoint in the lane's state file.
+//!
+//! Only one process at a time writes to a lane's directory. Other processes wait until it exits.
 
 use std::io;
 use std::path::Path;
@@ -14,7 +15,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_config::cloud::FilesSink;
 
-/// Lines gathered before they are compressed: large enough that the calls do not count.
+/// Bytes of lines to buffer before compressing them, enough to make the per-call overhead negligible.
 const LINES_BYTES: usize = 128 << 10;
 
 struct Lines {
@@ -23,12 +24,12 @@ struct Lines {
     snapshot: Vec<u8>,
 }
 
-/// The right to write in the directory of a lane. Clones share it.
+/// Exclusive lock on a lane's directory. Clones share the lock.
 #[derive(Clone, Debug, Default)]
 pub struct Claim(Arc<Mutex<Option<DirLock>>>);
 
 impl Claim {
-    /// Whether this process has it now.
+    /// Tries to lock `dir`, and returns whether this process now holds the lock.
     fn take(&self, dir: &Path) -> io::Result<bool> {
         let mut lock = self.lock();
         if lock.is_none() {
@@ -37,12 +38,12 @@ impl Claim {
         Ok(lock.is_some())
     }
 
-    /// Whether this process has it, without asking for it.
+    /// Returns whether this process holds the lock, without trying to acquire it.
     pub fn is_held(&self) -> bool {
         self.lock().is_some()
     }
 
-    /// Lets another process have it. Nothing is written any more.
+    /// Releases the lock for other processes. The caller must have stopped writing.
     pub fn release(&self) {
         *self.lock() = None;
     }
@@ -62,10 +63,10 @@ pub fn open(config: &FilesSink, claim: &Claim, lane: &str, clock: &Clock) -> Res
     };
     let restore = |snapshot: Option<Vec<u8>>| {
         let account = snapshot.map_or_else(|| Ok(Account::default()), |snapshot| Account::restore(&snapshot));
-        let wrong = |e| format!("cannot be used: {e}; use the version that wrote it");
+        let wrong = |e| format!("cannot be loaded ({e}), so run the Tidegate version that wrote it if possible");
         account.map_err(|e| FilesError::State { path: path.clone(), reason: wrong(e) })
     };
-    files::create_dir_durable(dir).map_err(cannot("cannot make directory", dir))?;
+    files::create_dir_durable(dir).map_err(cannot("cannot create directory", dir))?;
     if !claim.take(dir).map_err(cannot("cannot lock", dir))? {
         let kept = match state::read(dir) {
             Ok(kept) => kept.map(|(_, snapshot)| snapshot).filter(|snapshot| !snapshot.is_empty()),

@@ -1,5 +1,7 @@
-//! Where events are stored for good. Each `[[sink]]` has a subscription of its own, and of each lane a thread, an account and a
-//! place of its own: one that is down, slow or full holds up no other.
+//! Stores events permanently in files, PostgreSQL or ClickHouse.
+//!
+//! Each `[[sink]]` has its own Pulsar subscription and, per lane, its own thread, checkpoint and position. A sink that
+//! is down, slow or full therefore does not delay the others.
 
 pub mod bucket;
 pub mod clickhouse;
@@ -26,121 +28,120 @@ use super::store::Position;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
 
-/// An event that came for the first time.
+/// A deduplicated event, ready to be written to a sink.
 #[derive(Clone, Copy, Debug)]
 pub struct Event<'a> {
-    /// Partition and place in it.
+    /// Partition index and the event's position within that partition.
     pub at: (u32, Position),
-    /// Lane, stream and sequence.
+    /// Lane, stream and sequence number of the event.
     pub place: Place<'a>,
-    /// Its message's properties.
+    /// Attributes parsed from the properties of the Pulsar message.
     pub attributes: &'a Attributes<'a>,
-    /// Its message.
     pub payload: &'a Payload,
-    /// Its line with the line break, if the sink takes lines.
+    /// The event as a newline-terminated NDJSON line, if the sink needs lines.
     pub line: &'a [u8],
 }
 
-/// What a commit did.
+/// Statistics of one commit to a sink.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Committed {
-    /// Bytes that were written.
     pub bytes: u64,
-    /// Files that were completed.
+    /// Number of files that this commit completed.
     pub files: u64,
-    /// Events that the sink had already.
+    /// Number of events that the sink already contained.
     pub repeated: u64,
-    /// Events that it refused for themselves, and that are kept aside.
+    /// Events that the sink rejected because of their content and stored separately.
     pub refused: Option<Refused>,
 }
 
-/// Events that a sink refused.
+/// Summary of the events that a sink rejected in one commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{events} refused and kept aside in {place}; the first one: {reason}")]
+#[error("the sink rejected {events} event(s) and saved them in {place}; first error: {reason}")]
 pub struct Refused {
-    /// How many.
     pub events: u64,
-    /// Where they are.
+    /// Human-readable location of the rejected events, such as `table events_rejected`.
     pub place: String,
-    /// Why the first of them was.
+    /// Error message for the first rejected event.
     pub reason: String,
 }
 
-/// Why a sink failed. What was not committed is not acknowledged: it comes again, when the sink has been opened anew.
+/// Error from a sink. Uncommitted events stay unacknowledged, so Pulsar redelivers them after the sink is reopened.
 #[derive(Debug, thiserror::Error)]
 pub enum SinkError {
-    /// Files.
     #[error(transparent)]
     Files(#[from] FilesError),
-    /// PostgreSQL.
     #[error(transparent)]
     Postgres(#[from] PostgresError),
-    /// ClickHouse.
     #[error(transparent)]
     ClickHouse(#[from] ClickHouseError),
 }
 
 impl SinkError {
-    /// Whether nothing is wrong but that another process had the lane meanwhile.
+    /// Returns whether the error only means that another process has stored the lane in the meantime.
     pub fn is_overtaken(&self) -> bool {
         matches!(self, Self::ClickHouse(ClickHouseError::Overtaken { .. }))
     }
 }
 
-/// What opening a lane came to.
+/// Result of opening a lane in a sink.
 pub enum Opened {
-    /// This process stores it: it goes on from this account.
+    /// This process owns the lane and resumes from the given checkpoint.
     Here(Box<dyn LaneSink>, Account),
-    /// Another process does, and has kept this account so far. Ask again: it may have ended.
+    /// Another process owns the lane, and this is its latest checkpoint. Retry later, in case that process exits.
     Elsewhere(Account),
 }
 
-/// One lane in one sink.
+/// Destination for the events of one lane in one sink.
 pub trait LaneSink {
-    /// Whether events are to come with their line.
+    /// Returns whether the sink needs [`Event::line`] to be filled in.
     fn takes_lines(&self) -> bool;
 
-    /// Whether it is on this machine: then a commit that does not end is a defect of it.
+    /// Returns whether the sink is on this machine, in which case a stalled commit indicates a local fault.
     fn is_here(&self) -> bool;
 
-    /// Takes an event, which counts after the next commit; says how many bytes it is.
+    /// Adds an event to the next commit and returns its size in bytes.
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError>;
 
-    /// Whether it should commit now.
+    /// Returns whether the batch is full and should be committed now.
     fn is_full(&self) -> bool;
 
-    /// When it must commit even if nothing comes.
+    /// Returns the time at which a commit is required even if no events arrive.
     fn due(&self) -> Option<Instant>;
 
-    /// Says whether it is still there, while nothing comes that would show it. Where another process has stored the lane meanwhile: the
-    /// account of that, to be shown.
+    /// Checks that an idle sink is still reachable. If another process has stored the lane in the meantime, returns
+    /// that process's checkpoint for display.
     fn look(&mut self) -> Result<Option<Account>, SinkError> {
         Ok(None)
     }
 
-    /// Keeps what came and `account` in one step: either both are there afterwards, whatever happens, or neither is. (Where there is no
-    /// such step, events come first, and one that is written again takes the place of the one before.) `None`: that goes on while events
-    /// for the next commit are added, and [`LaneSink::committed`] is to be called before that one.
+    /// Atomically stores the added events together with the checkpoint.
+    ///
+    /// A sink without transactions stores the events first, and an event that is written again replaces its earlier
+    /// copy.
+    ///
+    /// Returns `None` if the commit continues in the background. Events for the next commit may be added meanwhile, but
+    /// [`LaneSink::finish_commit`] must be called before that commit.
     fn commit(&mut self, account: &Account) -> Result<Option<Committed>, SinkError>;
 
-    /// Whether a commit goes on.
+    /// Returns whether a background commit is in progress.
     fn is_busy(&self) -> bool {
         false
     }
 
-    /// Waits for the end of a commit that goes on, and may be left before. [`LaneSink::committed`] says what it did.
+    /// Waits until the background commit ends. Cancel safe. [`LaneSink::finish_commit`] returns the result.
     fn ended(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
 
-    /// Waits for a commit that goes on.
+    /// Blocks until the background commit ends and returns its result.
     fn committed(&mut self) -> Result<Committed, SinkError> {
         Ok(Committed::default())
     }
 }
 
-/// Opens `lane` in `sink` at its last commit, and reads the account of that. `claim` is the lane's; `subscription` is what the account
-/// is about; a server is not waited for once the process is `stopping`.
+/// Opens `lane` in `sink` at its last commit and loads the checkpoint for `subscription`.
+///
+/// `claim` is the lock on the lane's directory. Waiting for a server ends when `stopping` is canceled.
 pub fn open(
     (sink, claim): (&Sink, &Claim),
     subscription: &str,
@@ -156,7 +157,7 @@ pub fn open(
     }
 }
 
-/// The longest time between an event and the commit with it.
+/// Returns the maximum time that an event may wait for its commit.
 pub fn commit_after(sink: &Sink) -> Duration {
     match sink {
         Sink::Files(config) => config.commit_after,

@@ -1,10 +1,12 @@
-//! What a lane's directory remembers between two lives of the process: which file is being written, how much of
-//! it counts, and what the store above knew at that point. Replaced as a whole at every commit.
+//! Reads and writes the state file of a lane in the file sink.
+//!
+//! The state names the file being written and its committed length, and includes the lane writer's checkpoint. Every
+//! commit replaces the whole file.
 //!
 //! ```text
 //! "TGSTATE1" · crc32 u32 · header length u32 · header (JSON) · snapshot (the rest)
 //! ```
-//! All numbers are little-endian; `crc32` (IEEE) covers what follows it.
+//! All numbers are little-endian. `crc32` (IEEE) covers all bytes after it.
 
 use std::io;
 use std::path::Path;
@@ -19,40 +21,36 @@ pub const FILE: &str = "state";
 const MAGIC: &[u8; 8] = b"TGSTATE1";
 const HEAD: usize = MAGIC.len() + 8;
 
-/// Position and file of a lane.
+/// JSON header of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
-    /// The number the next file gets.
+    /// Number to use in the name of the next file.
     pub next: u64,
-    /// The file being written.
     pub current: Option<Current>,
 }
 
-/// The file being written.
+/// The partial file that a lane is currently writing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Current {
-    /// Its name when it is complete; until then `.partial` is added.
+    /// Final name of the file, without the `.partial` suffix.
     pub name: String,
-    /// Bytes of it that count: whole zstd frames.
+    /// Committed length in bytes, always at a zstd frame boundary.
     pub committed: u64,
-    /// When it was begun, in ms since 1970.
+    /// Creation time, in milliseconds since the Unix epoch.
     pub opened_ms: i64,
 }
 
-/// Why a state file was not read.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The file could not be read.
     #[error("cannot be read: {0}")]
     Io(#[from] io::Error),
-    /// Its content is not what was written.
     #[error("is damaged: {0}")]
     Damaged(&'static str),
 }
 
-/// Reads the state of the lane in `dir` and the snapshot with it. `Ok(None)`: there is none.
+/// Reads the state and the snapshot from `dir`. Returns `Ok(None)` if there is no state file.
 pub fn read(dir: &Path) -> Result<Option<(State, Vec<u8>)>, StateError> {
     let mut bytes = match std::fs::read(dir.join(FILE)) {
         Ok(bytes) => bytes,
@@ -70,19 +68,19 @@ fn decode(bytes: &[u8]) -> Result<(State, usize), &'static str> {
         Some(u32::from_le_bytes(raw))
     };
     if !bytes.starts_with(MAGIC) {
-        return Err("it does not begin as a state file of this version does");
+        return Err("unknown file signature or format version");
     }
-    let (crc, length) = word(MAGIC.len()).zip(word(MAGIC.len() + 4)).ok_or("it is cut short")?;
+    let (crc, length) = word(MAGIC.len()).zip(word(MAGIC.len() + 4)).ok_or("the file is truncated")?;
     if crc32fast::hash(&bytes[MAGIC.len() + 4..]) != crc {
-        return Err("its checksum is wrong");
+        return Err("checksum mismatch");
     }
     let snapshot = HEAD.saturating_add(length as usize);
-    let header = bytes.get(HEAD..snapshot).ok_or("its parts do not fit together")?;
-    let state = serde_json::from_slice(header).map_err(|_| "its header cannot be read")?;
+    let header = bytes.get(HEAD..snapshot).ok_or("the header length exceeds the file size")?;
+    let state = serde_json::from_slice(header).map_err(|_| "the header is not valid")?;
     Ok((state, snapshot))
 }
 
-/// Makes `state` and `snapshot` the lane's state, durably.
+/// Atomically and durably replaces the state file in `dir`.
 pub fn write(dir: &Path, state: &State, snapshot: &[u8]) -> io::Result<()> {
     let header = serde_json::to_vec(state)?;
     let mut bytes = Vec::with_capacity(HEAD + header.len() + snapshot.len());

@@ -1,4 +1,4 @@
-//! The store alone: what it acknowledges and when, what it keeps across a sudden end, and how fast it is.
+//! Tests the store in isolation: acknowledgments, crash recovery and throughput.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -215,7 +215,7 @@ fn what_comes_again_is_stored_once_although_the_account_has_no_room_for_its_stre
     let bench = Bench::new();
     let acks = Arc::new(watch::channel(None).0);
     let mut store = bench.open();
-    // As many streams as one gateway may have, and another one.
+    // One stream more than the limit per gateway.
     store.take(chunk(&acks, (1..=1001).map(|n| message(&format!("a.{n}.c"), 1, n, 0, 1)).collect())).unwrap();
     store.commit().unwrap();
     assert_eq!(bench.meters.unchecked.get(), 1);
@@ -243,13 +243,13 @@ fn an_absurd_publish_time_leaves_a_time_in_the_account_that_a_database_can_hold(
     }
 }
 
-/// A database somewhere else, of which only the rows that it is given matter.
+/// A fake remote database that only counts rows.
 #[derive(Default)]
 struct Table {
     rows: Arc<AtomicU64>,
-    /// A commit goes on while the next one is filled.
+    /// Whether a commit runs in the background while the next batch is filled.
     goes_on: bool,
-    /// Happens while the first commit goes on, which ends only after more was added.
+    /// Callback that runs during the first commit, which finishes only after more rows are added.
     meanwhile: Option<Box<dyn FnOnce()>>,
 }
 
@@ -315,7 +315,7 @@ fn a_table_that_lost_its_last_commits_is_given_what_came_from_no_gateway_once_mo
     let bench = Bench::new();
     let acks = Arc::new(watch::channel(None).0);
     let rows = Arc::new(AtomicU64::new(0));
-    // It went on behind the hole before the subscription was turned back.
+    // The store had continued past the gap before the subscription was rewound.
     let through = Position { entry: Entry { ledger: 1, entry: 9 }, index: 0 };
     let account = Account { through: [(0, through)].into(), ..Account::default() };
     let mut store = bench.open_table(Table { rows: rows.clone(), ..Table::default() }, account);

@@ -1,5 +1,5 @@
-//! A listener by WebSocket over TLS, which has buffers of its own: many times as much memory as for one of `socket`. Where a hundred
-//! thousand listen, a proxy in front does the encryption.
+//! Serves a WebSocket subscriber over TLS. The TLS buffers take many times the memory of a plain `socket` connection,
+//! so use a TLS-terminating proxy for 100,000 subscribers.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,13 +12,13 @@ use super::Feed;
 use super::socket::{STALL_MAX, farewell};
 use tidegate_common::websocket::{Reader, Small};
 
-/// Tells `feed` to who is at the other end of `stream`, until either ends.
+/// Sends the events of `feed` over `stream` until the subscription or the connection ends.
 pub async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, mut feed: Feed) {
     let ended = run(stream, &mut feed).await;
     if matches!(&ended, Err(e) if e.kind() == io::ErrorKind::TimedOut) {
         feed.dropped();
     }
-    tracing::debug!(?ended, "a listener has left");
+    tracing::debug!(?ended, "a live stream subscriber disconnected");
 }
 
 async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, feed: &mut Feed) -> io::Result<()> {
@@ -53,7 +53,7 @@ async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, feed: &mut Feed) -> io
     output.shutdown().await
 }
 
-/// Each write has its own time: who takes something, however slowly, stays.
+/// Applies [`STALL_MAX`] to a single write, so that a subscriber stays connected as long as it makes any progress.
 async fn taken<T>(write: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(STALL_MAX, write).await.map_err(|_| io::ErrorKind::TimedOut)?
 }

@@ -1,7 +1,7 @@
-//! Which events a listener wants. [pure]
+//! Filters live events by their attributes and data. [pure]
 //!
-//! What is asked of an event's data is found in its line as it stands, without making values of the rest: a hundred thousand
-//! listeners may ask, and few of them the same.
+//! Data conditions are evaluated directly on the event's JSON text, without building values for the rest. There may be
+//! 100,000 subscribers, mostly with different filters.
 
 use std::fmt;
 
@@ -10,61 +10,51 @@ use serde_json::value::RawValue;
 
 use super::LiveEvent;
 
-/// Most conditions on an event's data.
+/// Maximum number of data conditions in one filter.
 const CONDITIONS_MAX: usize = 8;
 
-/// Most steps of a path.
+/// Maximum number of segments in a JSON path.
 const STEPS_MAX: usize = 16;
 
-/// What filters look at.
+/// A borrowed view of the event fields that filters can match.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen<'e> {
-    /// The event's lane.
     pub lane: &'e str,
-    /// Its gateway.
     pub node: Option<&'e str>,
-    /// Its subject.
     pub device: Option<&'e str>,
-    /// Its type.
     pub ty: Option<&'e str>,
-    /// Its line.
+    /// The whole event as JSON.
     pub line: &'e [u8],
 }
 
 impl LiveEvent {
-    /// As filters see it.
     pub fn seen(&self) -> Seen<'_> {
         let Self { lane, node, device, ty, line } = self;
         Seen { lane, node: node.as_deref(), device: device.as_deref(), ty: ty.as_deref(), line }
     }
 }
 
-/// What a listener or a replay wants; an absent part matches everything.
+/// The conditions that a subscriber or a replay puts on events. An unset field matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// This gateway.
     pub node: Option<Box<str>>,
-    /// This subject.
     pub device: Option<Box<str>>,
-    /// This type.
     pub ty: Option<Box<str>>,
-    /// This lane.
     pub lane: Option<Box<str>>,
-    /// All of these hold for the event's data.
+    /// Conditions on the event's data, all of which must hold.
     pub data: Vec<Condition>,
 }
 
 impl Filter {
-    /// Adds that what `path` leads to is `value`.
+    /// Adds the condition that the data at JSON path `path` equals `value`.
     pub fn require(&mut self, path: &str, value: &str) -> Result<(), PathError> {
         if self.data.len() == CONDITIONS_MAX {
-            return Err(PathError(format!("there are more than {CONDITIONS_MAX} conditions on the data")));
+            return Err(PathError(format!("the filter has more than {CONDITIONS_MAX} conditions on the event data")));
         }
         self.data.push(Condition { path: steps(path)?, value: value.into() });
         Ok(())
     }
 
-    /// Whether `event` is wanted.
     pub fn matches(&self, event: Seen<'_>) -> bool {
         let fits = |wanted: &Option<Box<str>>, is: Option<&str>| wanted.as_deref().is_none_or(|w| is == Some(w));
         fits(&self.node, event.node)
@@ -80,7 +70,7 @@ impl Filter {
     }
 }
 
-/// `$.status = running`
+/// An equality condition on event data, such as `$.status = running`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     path: Vec<Step>,
@@ -93,19 +83,18 @@ enum Step {
     Index(usize),
 }
 
-/// Why a path cannot be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct PathError(String);
 
-/// Reads `$.motors[0].state` and `$["a.b"]`.
+/// Parses a JSON path such as `$.motors[0].state` or `$["a.b"]`.
 fn steps(path: &str) -> Result<Vec<Step>, PathError> {
-    let wrong = || PathError(format!("{path:?} is no path: write one such as $.motors[0].state or $[\"a.b\"]"));
+    let wrong = || PathError(format!("invalid JSON path {path:?}; use a form such as $.motors[0].state or $[\"a.b\"]"));
     let mut rest = path.strip_prefix('$').ok_or_else(wrong)?;
     let mut steps = Vec::new();
     while !rest.is_empty() {
         if steps.len() == STEPS_MAX {
-            return Err(PathError(format!("{path:?} has more than {STEPS_MAX} steps")));
+            return Err(PathError(format!("the JSON path {path:?} has more than {STEPS_MAX} segments")));
         }
         let step;
         (step, rest) = if let Some(name) = rest.strip_prefix('.') {
@@ -129,7 +118,7 @@ impl Condition {
     }
 }
 
-/// Whether a JSON value is what `wanted` says: the text of a string, or a number, `true`, `false`, `null`.
+/// Returns whether a JSON scalar equals `wanted`. Strings are compared unquoted, and numbers by value.
 fn is_value(json: &str, wanted: &str) -> bool {
     match json.as_bytes().first() {
         Some(b'"') => serde_json::from_str::<String>(json).is_ok_and(|text| text == wanted),
@@ -141,7 +130,7 @@ fn is_value(json: &str, wanted: &str) -> bool {
     }
 }
 
-/// The part of `json` to which `step` leads.
+/// Returns the raw JSON of the member or element that `step` selects.
 fn descend<'j>(json: &'j str, step: &Step) -> Option<&'j str> {
     let mut reader = serde_json::Deserializer::from_str(json);
     let found = match step {
@@ -163,7 +152,7 @@ impl<'de> Visitor<'de> for Find<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let Step::Name(name) = self.0 else { return Ok(None) };
         let mut found = None;
-        // To its end: of names that are there twice the last one counts, as it does for most readers.
+        // Read to the end, because the last of duplicate keys wins, as in most JSON parsers.
         while let Some(is_it) = map.next_key_seed(Is(name))? {
             if is_it {
                 found = Some(map.next_value()?);
@@ -187,7 +176,7 @@ impl<'de> Visitor<'de> for Find<'_> {
     }
 }
 
-/// Whether a name is this one.
+/// Deserializes an object key into whether it equals the given name, without allocating.
 struct Is<'s>(&'s str);
 
 impl<'de> DeserializeSeed<'de> for Is<'_> {

@@ -1,4 +1,4 @@
-//! The last events, for listeners that are behind or come back, and how they are written. [pure]
+//! Buffers the latest events for subscribers that lag or reconnect, and encodes them for SSE and WebSocket. [pure]
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,21 +10,22 @@ use bytes::Bytes;
 use super::LiveEvent;
 use tidegate_common::websocket::Small;
 
-/// What all events that are kept may take in memory.
+/// Memory limit for all buffered events, in bytes.
 pub const ROOM_BYTES: usize = 64 << 20;
 
-/// What an event takes beside its line.
+/// Memory overhead of a buffered event besides its JSON, in bytes.
 const EVENT_BYTES: usize = 512;
 
-/// An event's line, and the line as each way of listening has it: made when the first listener wants it.
+/// Number of copies of each event that are budgeted: its JSON, plus the lazily built SSE and WebSocket frames.
 const COPIES: usize = 3;
 
-/// Where a listener stands: after the event of this number. Numbers mean something within one run only.
+/// A subscriber's position in the live stream: just after event `number` of `run`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// Which run of events: a process begins a new one, and when nobody has listened for a while.
+    /// Random ID that scopes the event numbers. Changes when the process starts, and after a period without
+    /// subscribers.
     pub run: u32,
-    /// The event's number in it, from 1.
+    /// The event's number within the run, starting at 1.
     pub number: u64,
 }
 
@@ -34,9 +35,8 @@ impl fmt::Display for Place {
     }
 }
 
-/// It was none of ours.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("it is no id of this stream, which look like 5f3a0c21-1042")]
+#[error("not a valid stream event ID (expected a form such as 5f3a0c21-1042)")]
 pub struct NoPlace;
 
 impl FromStr for Place {
@@ -49,17 +49,16 @@ impl FromStr for Place {
     }
 }
 
-/// How a listener is written to.
+/// The protocol over which a subscriber receives events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wire {
-    /// Server-Sent Events.
     Events,
-    /// WebSocket: a JSON object for each message, with the fields that Server-Sent Events have.
+    /// One JSON object per message, with the same fields as a Server-Sent Event.
     Messages,
 }
 
 impl Wire {
-    /// An event.
+    /// Encodes an event with its position as ID.
     fn event(self, place: Place, line: &[u8]) -> Bytes {
         let place = place.to_string();
         match self {
@@ -68,7 +67,7 @@ impl Wire {
         }
     }
 
-    /// Something about the stream; `data` is JSON.
+    /// Encodes a status message about the stream, such as `lagged`. `data` must be JSON.
     pub fn notice(self, name: &str, place: Place, data: &str) -> Bytes {
         match self {
             Self::Events => format!("event: {name}\ndata: {data}\nid: {place}\n\n").into(),
@@ -78,7 +77,7 @@ impl Wire {
         }
     }
 
-    /// A sign of life. Browsers remember its id, and tell programs nothing of it.
+    /// Encodes a keep-alive. With SSE, browsers remember its ID but do not pass it to scripts.
     pub fn sign(self, name: &str, place: Place) -> Bytes {
         match self {
             Self::Events => format!(": {name}\nid: {place}\n\n").into(),
@@ -92,18 +91,17 @@ fn message(parts: &[&[u8]]) -> Bytes {
     [Small::text_header(payload.len()).left(), &payload].concat().into()
 }
 
-/// An event that is kept.
+/// A buffered event with its cached encodings.
 #[derive(Debug)]
 pub struct Shown {
     place: Place,
-    /// What filters look at.
     pub event: LiveEvent,
     events: OnceLock<Bytes>,
     messages: OnceLock<Bytes>,
 }
 
 impl Shown {
-    /// As `wire` has it; all listeners share the bytes.
+    /// Returns the event encoded for `wire`. All subscribers share the same bytes.
     pub fn text(&self, wire: Wire) -> Bytes {
         let text = match wire {
             Wire::Events => &self.events,
@@ -113,23 +111,22 @@ impl Shown {
     }
 }
 
-/// The last events.
+/// Ring buffer of the latest events, bounded by memory.
 #[derive(Debug)]
 pub struct Ring {
     run: u32,
-    /// The number of the next event.
+    /// Number that the next event will get.
     next: u64,
     events: VecDeque<Arc<Shown>>,
     bytes: usize,
 }
 
 impl Ring {
-    /// An empty one.
     pub fn new(run: u32) -> Self {
         Self { run, next: 1, events: VecDeque::new(), bytes: 0 }
     }
 
-    /// Keeps `event`, and forgets the oldest ones for it.
+    /// Appends `event`, evicting the oldest events to stay within the memory limit.
     pub fn push(&mut self, event: LiveEvent) {
         self.bytes += size(&event);
         let place = Place { run: self.run, number: self.next };
@@ -142,17 +139,17 @@ impl Ring {
         }
     }
 
-    /// The place of the newest event.
+    /// Returns the position of the newest event.
     pub fn end(&self) -> Place {
         Place { run: self.run, number: self.next - 1 }
     }
 
-    /// Whether `place` is one of this run.
+    /// Returns whether `place` belongs to the current run and is not in the future.
     pub fn knows(&self, place: Place) -> bool {
         place.run == self.run && place.number < self.next
     }
 
-    /// How many events after number `after` are forgotten, and the next ones, at most `max`.
+    /// Returns how many events after number `after` were already evicted, and up to `max` of the following events.
     pub fn after(&self, after: u64, max: usize) -> (u64, Vec<Arc<Shown>>) {
         let first = self.next - self.events.len() as u64;
         let skipped = first.saturating_sub(after + 1);

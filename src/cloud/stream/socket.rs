@@ -1,5 +1,5 @@
-//! A listener by WebSocket. Such a connection is a socket and some hundred bytes: nothing of HTTP is left of it, and it has no
-//! buffers of its own, neither for reading nor for writing.
+//! Serves a WebSocket subscriber over plain TCP. Each connection costs a socket and a few hundred bytes, because it
+//! keeps no HTTP state and no read or write buffers.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -12,34 +12,37 @@ use tokio::time::timeout;
 use super::Feed;
 use tidegate_common::websocket::{Farewell, Reader, Small};
 
-/// A listener that takes none of our bytes for so long is dropped.
+/// Time without write progress after which a subscriber is disconnected.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Most pieces in one write.
+/// Maximum number of buffers in one vectored write.
 const PIECES_MAX: usize = 64;
 
-/// What the kernel may hold for a listener that does not read. Left to itself it would be megabytes for each.
+/// Kernel send buffer size per subscriber, in bytes. By default it could grow to megabytes for each one that stops
+/// reading.
 const SEND_BYTES_MAX: usize = 64 << 10;
 
-/// Listeners have little to say.
+/// Kernel receive buffer size per subscriber, in bytes. Subscribers send only small control frames.
 const RECEIVE_BYTES_MAX: usize = 8 << 10;
 
-/// Tells `feed` to who is at the other end of `stream`, until either ends. `early`: what came behind the request; not as `Bytes`,
-/// of which an empty one may hold on to the whole buffer that the request was read into.
+/// Sends the events of `feed` over `stream` until the subscription or the connection ends.
+///
+/// `early` holds bytes received after the upgrade request. It is a `Vec`, because even an empty `Bytes` can keep the
+/// whole HTTP read buffer alive.
 pub async fn serve(stream: TcpStream, early: Vec<u8>, feed: Feed) {
     let socket = socket2::SockRef::from(&stream);
     let limited =
         socket.set_send_buffer_size(SEND_BYTES_MAX).and_then(|()| socket.set_recv_buffer_size(RECEIVE_BYTES_MAX));
     if let Err(error) = limited {
-        tracing::debug!(%error, "cannot limit what is kept for a listener");
+        tracing::debug!(%error, "cannot limit a subscriber's socket buffers");
     }
     let mut listener = Listener { stream, feed, reader: Reader::of_any(), out: VecDeque::new() };
     match listener.run(early).await {
         Err(e) if e.kind() == io::ErrorKind::TimedOut => {
             listener.feed.dropped();
-            tracing::info!("a listener of the live stream takes nothing for {} s and is dropped", STALL_MAX.as_secs());
+            tracing::info!("disconnecting a live stream subscriber that has read nothing for {} s", STALL_MAX.as_secs());
         }
-        ended => tracing::debug!(?ended, "a listener has left"),
+        ended => tracing::debug!(?ended, "a live stream subscriber disconnected"),
     }
 }
 
@@ -47,7 +50,7 @@ struct Listener {
     stream: TcpStream,
     feed: Feed,
     reader: Reader,
-    /// Whole frames, the first one perhaps written in part.
+    /// Frames waiting to be written. The first may be partly written.
     out: VecDeque<Bytes>,
 }
 
@@ -73,7 +76,7 @@ impl Listener {
         Ok(())
     }
 
-    /// Takes what the listener says: only that it lives, or goes. `false`: it has gone.
+    /// Reads and handles the subscriber's control frames. Returns `false` if it has closed the connection.
     fn read(&mut self) -> io::Result<bool> {
         let mut some = [0; 1024];
         match self.stream.try_read(&mut some) {
@@ -102,7 +105,7 @@ impl Listener {
                 written => written?,
             }
         }
-        // A hundred thousand of them wait, and few have something to write.
+        // Free the queue's memory, because most of up to 100,000 subscribers are idle at any time.
         self.out = VecDeque::new();
         Ok(())
     }
@@ -130,13 +133,13 @@ impl Listener {
     }
 }
 
-/// The last that a listener is told.
+/// Builds the WebSocket close frame, with the reason why the subscription ended.
 pub(super) fn farewell(feed: &Feed) -> Bytes {
     let is_out = feed.guest.as_ref().is_some_and(|guest| guest.is_out);
     let (why, text) = match (feed.is_over(), is_out) {
-        (true, _) => (Farewell::GoingAway, "this process ends: come back with the last id"),
-        (false, true) => (Farewell::Policy, "you may not listen any more: control.operators_file has changed"),
-        (false, false) => (Farewell::Policy, "too slow: ask for less with a filter"),
+        (true, _) => (Farewell::GoingAway, "the server is shutting down; reconnect with the last id"),
+        (false, true) => (Farewell::Policy, "access was revoked by a change of control.operators_file"),
+        (false, false) => (Farewell::Policy, "the subscriber is too slow; use a filter"),
     };
     bytes(&Small::farewell(why, text))
 }

@@ -1,4 +1,4 @@
-//! Listeners of the live stream, without and with a socket.
+//! Tests subscribers of the live stream, with and without a socket.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -14,7 +14,7 @@ fn of(node: &str) -> Filter {
     Filter { node: Some(node.into()), ..Filter::default() }
 }
 
-/// What there is for `feed`, without what only says that it lives.
+/// Returns the pending messages of `feed`, without keep-alives.
 async fn told(feed: &mut Feed) -> Vec<String> {
     let mut out = VecDeque::new();
     feed.fill(&mut out).await;
@@ -89,7 +89,7 @@ async fn who_comes_back_reads_on_or_is_told_that_it_cannot() {
     assert_eq!(told(&mut feed).await, ["data: {\"n\":2}"]);
     drop(feed);
 
-    // Nobody came between two looks.
+    // No subscriber joined between two checks.
     let joined = live.rest(0);
     assert!(live.wanted());
     live.rest(joined);
@@ -137,7 +137,7 @@ async fn pair() -> (TcpStream, TcpStream) {
     (ours.unwrap().0, theirs.unwrap())
 }
 
-/// The payload of the next frame, shorter than 126 bytes, and its first byte.
+/// Reads the next frame, which must be shorter than 126 bytes, and returns its first byte and payload.
 async fn frame(stream: &mut TcpStream) -> (u8, String) {
     let (first, len) = (stream.read_u8().await.unwrap(), stream.read_u8().await.unwrap());
     let mut payload = vec![0; len.into()];
@@ -150,7 +150,7 @@ async fn by_websocket_events_are_messages_pings_are_answered_and_the_end_is_said
     let (live, stopping) = (Live::default(), CancellationToken::new());
     let (ours, mut theirs) = pair().await;
     let feed = live.join(Wire::Messages, of("a"), None).unwrap();
-    // A ping that came with the request, and then some text, which means nothing.
+    // A ping that arrived with the request, followed by text that is ignored.
     let early = vec![0x89, 0x81, 0, 0, 0, 0, b'1'];
     let story = async {
         assert_eq!(frame(&mut theirs).await, (0x8A, "1".to_owned()));
@@ -164,7 +164,7 @@ async fn by_websocket_events_are_messages_pings_are_answered_and_the_end_is_said
         assert!(text.ends_with("-2\",\"data\":{\"n\":2}}"), "{text}");
         stopping.cancel();
         let (kind, text) = frame(&mut theirs).await;
-        assert!(kind == 0x88 && text.contains("this process ends"), "{text}");
+        assert!(kind == 0x88 && text.contains("the server is shutting down"), "{text}");
     };
     tokio::join!(socket::serve(ours, early, feed), live.clone().pump(stopping.clone()), story);
     assert_eq!(theirs.read(&mut [0; 9]).await.unwrap(), 0);
@@ -179,7 +179,7 @@ async fn a_listener_that_goes_is_gone_at_once() {
         let feed = live.join(Wire::Messages, Filter::default(), None).unwrap();
         let story = async {
             theirs.write_all(goodbye).await.unwrap();
-            // It may have gone already.
+            // The peer may have closed already.
             let _ = theirs.shutdown().await;
         };
         tokio::time::timeout(Duration::from_secs(5), async {
@@ -196,7 +196,7 @@ async fn who_takes_nothing_is_dropped() {
     let live = Live::default();
     let (ours, _theirs) = pair().await;
     let feed = live.join(Wire::Messages, Filter::default(), None).unwrap();
-    // Many times what the kernel keeps for both.
+    // Many times the size of both kernel socket buffers.
     let large = Bytes::from(vec![b'x'; LINE_BYTES_MAX]);
     (0..TAKE_MAX).for_each(|i| live.send(LiveEvent { line: large.clone(), ..event("a", i) }));
     let served = socket::serve(ours, Vec::new(), feed);
@@ -214,7 +214,7 @@ async fn over_tls_as_well_who_takes_something_stays_and_who_takes_nothing_is_dro
         tokio::time::timeout(Duration::from_secs(3600), encrypted::serve(ours, feed)).await.unwrap();
         Instant::now()
     };
-    // It has most of the event after a minute, and then it hangs.
+    // The client reads most of the event within a minute and then stalls.
     let reads = async {
         for _ in 0..60 {
             tokio::time::sleep(Duration::from_secs(1)).await;

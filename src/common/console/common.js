@@ -1,14 +1,14 @@
-// What both pages share: elements from data, numbers in words, and questions to the server.
-// Whatever comes from outside becomes a text node or an attribute, never markup.
+// Helpers shared by both consoles: DOM construction, formatting and API requests.
+// External data only ever becomes a text node or an attribute, never markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 
-/** An element. Children: elements, text, numbers, lists; null and false are left out. */
+/** Creates an HTML element. Children may be elements, text, numbers or arrays; null and false are skipped. */
 export function h(tag, attributes, ...children) {
   return build(document.createElement(tag), attributes, children);
 }
 
-/** The same for drawings. */
+/** Creates an SVG element, like `h`. */
 export function svg(tag, attributes, ...children) {
   return build(document.createElementNS(SVG, tag), attributes, children);
 }
@@ -21,7 +21,7 @@ function build(element, attributes, children) {
   return element;
 }
 
-/** Makes the children of `target` be these, touching only what differs: focus, selection and scrolling stay. */
+/** Updates the children of `target` in place, which preserves focus, selection and scroll position. */
 export function show(target, ...children) {
   const wanted = document.createElement("div");
   wanted.append(...children.flat(Infinity).filter((c) => c !== null && c !== undefined && c !== false));
@@ -34,7 +34,7 @@ function morph(old, wanted) {
     return;
   }
   for (const { name } of [...old.attributes]) {
-    // Whether somebody has opened it is his choice.
+    // The user controls the `open` attribute.
     if (!wanted.hasAttribute(name) && name !== "open") old.removeAttribute(name);
   }
   for (const { name, value } of wanted.attributes) {
@@ -65,7 +65,7 @@ function morphChildren(old, wanted) {
   }
 }
 
-/** A list by what `key` makes of each, in the order in which they come. */
+/** Groups the items by `key`, in their original order. */
 export function groups(list, key) {
   const all = new Map();
   for (const one of list) all.set(key(one), [...(all.get(key(one)) ?? []), one]);
@@ -95,7 +95,7 @@ export function bytes(n) {
   return `${unit && n < 9.95 ? n.toFixed(1) : Math.round(n)} ${["B", "kB", "MB", "GB", "TB"][unit]}`;
 }
 
-/** 0.3, 12, 1,200: events a second */
+/** Formats events per second: 0.3, 12, 1,200 */
 export const rate = (n) => (n > 0 && n < 9.95 ? n.toFixed(1) : number(Math.round(n)));
 
 /** 45 s, 12 min, 3 h 5 min, 2 d 4 h */
@@ -112,7 +112,7 @@ const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-dig
 const day = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
 const whole = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "long" });
 
-/** A moment, short, and whole where the pointer rests: 14:03:22, or 3 Dec, 14:03. `at`: ms, or text as RFC 3339. */
+/** Formats a time (milliseconds or RFC 3339) as "14:03:22" or "3 Dec, 14:03", with the full date in a tooltip. */
 export function moment(at, now = Date.now()) {
   const date = new Date(at);
   if (at === null || at === undefined || Number.isNaN(date.getTime())) return "unknown";
@@ -120,18 +120,18 @@ export function moment(at, now = Date.now()) {
   return h("time", { datetime: date.toISOString(), title: whole.format(date) }, (near ? clock : day).format(date));
 }
 
-/** How long ago that was by the server's clock; one that stands in the future says so by its time alone. */
+/** Formats the time elapsed since `at` by the server's clock. A future time is shown as an absolute time. */
 export const ago = (at, now) => {
   const seconds = (now - new Date(at)) / 1000;
   return seconds < -5 ? ["at ", moment(at, now)] : seconds < 2 ? "just now" : `${duration(seconds)} ago`;
 };
 
-// --- parts of a page ---
+// --- page components ---
 
-/** A state: by shape, colour and word. `kind`: ok, busy, warn, bad, off. */
+/** Renders a status with a shape, a color and a label. `kind` is ok, busy, warn, bad or off. */
 export const state = (kind, word) => h("span", { class: `state ${kind}` }, h("i", { "aria-hidden": "true" }), word);
 
-/** A table that says what it is; rows are lists of cells, or {key, cells}. On a phone each cell names its column. */
+/** Renders a captioned table. A row is an array of cells, or {key, cells}. On phones, each cell shows its column name. */
 export function table(caption, columns, rows, empty) {
   const head = columns.map(([name, kind]) => h("th", { scope: "col", class: kind }, name));
   const cell = (content, at) => {
@@ -148,18 +148,18 @@ export function table(caption, columns, rows, empty) {
   );
 }
 
-/** Names with what they mean. */
+/** Renders [name, value] pairs as a description list. */
 export const facts = (...pairs) =>
   h("dl", {}, pairs.filter(Boolean).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
 
-// --- questions to the server ---
+// --- API requests ---
 
 const TOKEN = "tidegate.token";
 
-/** Longest wait for an answer. */
+/** Request timeout. */
 const PATIENCE_MS = 10000;
 
-/** What the server says about why not; status 0: it says nothing. */
+/** A failed request. Status 0 means that the server did not respond. */
 export class Refused extends Error {
   constructor(status, detail) {
     super(detail);
@@ -167,16 +167,16 @@ export class Refused extends Error {
   }
 }
 
-/** The token of this tab; it is gone when the tab is closed. */
+/** The operator token, stored until the tab is closed. */
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
   set: (text) => (text ? sessionStorage.setItem(TOKEN, text) : sessionStorage.removeItem(TOKEN)),
 };
 
-/** The server's clock when it answered last. */
+/** The server's time at its last response. */
 export let serverNow = Date.now();
 
-/** Asks for JSON; with `order`, posts that. */
+/** Fetches JSON from `path`. If `order` is given, sends it as the body of a POST. */
 export async function ask(path, order) {
   const headers = { accept: "application/json" };
   if (token.get()) headers.authorization = `Bearer ${token.get()}`;
@@ -190,7 +190,7 @@ export async function ask(path, order) {
     answer = await fetch(path, request);
     text = await answer.text();
   } catch {
-    throw new Refused(0, "there is no answer");
+    throw new Refused(0, "no response");
   }
   const at = Date.parse(answer.headers.get("date"));
   if (at) serverNow = at;
@@ -198,13 +198,13 @@ export async function ask(path, order) {
   try {
     value = JSON.parse(text);
   } catch {
-    // An answer of something between us and the server.
+    // Not JSON: the response probably came from a proxy.
   }
-  if (!answer.ok || value === null) throw new Refused(answer.status, value?.detail ?? `the answer is ${answer.status}`);
+  if (!answer.ok || value === null) throw new Refused(answer.status, value?.detail ?? `HTTP status ${answer.status}`);
   return value;
 }
 
-/** Does `work` now and every `ms`, while somebody looks. `work` fails: it is tried again. */
+/** Runs `work` now and then every `ms` while the tab is visible, even after a failure. */
 export function repeat(ms, work) {
   let timer = 0;
   const run = async () => {
@@ -221,7 +221,7 @@ export function repeat(ms, work) {
   return run;
 }
 
-/** Says in #fresh how old the page's data is. What is old does not look like news. */
+/** Shows the age of the page's data in #fresh, and marks the page when the data is stale. */
 export class Freshness {
   #at = 0;
   #why = "";
@@ -248,13 +248,13 @@ export class Freshness {
     const text = !stale
       ? state("ok", "live")
       : seconds === null
-        ? state(this.#why ? "bad" : "off", this.#why ? "no data" : "asking…")
-        : state("bad", `old: as of ${duration(seconds)} ago (${this.#why || "no newer answer"})`);
+        ? state(this.#why ? "bad" : "off", this.#why ? "no data" : "loading…")
+        : state("bad", `stale: last updated ${duration(seconds)} ago (${this.#why || "no recent response"})`);
     show($("fresh"), text);
   }
 }
 
-/** Lets the buttons #token and the dialog #token-form keep a token; `changed` is called then. */
+/** Wires up the #token button and the #token-form dialog. Calls `changed` when the token changes. */
 export function tokens(changed) {
   const [dialog, input] = [$("token-form"), $("token-text")];
   const label = () => ($("token").textContent = token.get() ? "Token: set" : "Token…");

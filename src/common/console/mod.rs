@@ -1,13 +1,13 @@
-//! The pages for people: the edge's status page and the cloud's console, as files within the program. [pure]
+//! Serves the gateway's status page and the cloud's web console from files embedded in the binary. [pure]
 //!
 //! ```text
 //! common.js  style.css      both
-//! edge/      index.html  edge.js       GET / of an edge
-//! cloud/     index.html  cloud.js  …   GET / of a cloud process
+//! edge/      index.html  edge.js       GET / on a gateway
+//! cloud/     index.html  cloud.js  …   GET / on a cloud process
 //! ```
-//! The pages are public and hold nothing; what they show comes from the interface with the rights of who looks. What devices
-//! send is shown as text, never as HTML: no file here assigns markup, and [`POLICY`] makes a browser refuse it, as it refuses
-//! any script that is not one of these files.
+//! The files are public and contain no data. The pages load their data from the API with the viewer's permissions.
+//! Device data is rendered as text, never as HTML: no script here assigns markup, and [`POLICY`] makes the browser
+//! block both markup assignment and foreign scripts.
 
 use bytes::Bytes;
 use hyper::header::{
@@ -16,16 +16,16 @@ use hyper::header::{
 };
 use hyper::{Response, StatusCode};
 
-/// What a browser may do with these pages: load their own files and ask their own server. Nothing else, nobody may frame
-/// them, and text does not become markup (Trusted Types).
+/// Content Security Policy: the pages may only load files from, and send requests to, their own origin. Framing is
+/// forbidden, and Trusted Types prevent strings from becoming markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'none'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
                       trusted-types 'none'";
 
-/// Where the files of a page lie beside the page itself.
+/// URL path prefix of the scripts, style sheets and images.
 const DIR: &str = "/console/";
 
-/// A file: its name, its type, what is in it.
+/// An embedded file as (name, content type, content).
 type File = (&'static str, &'static str, &'static [u8]);
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -54,12 +54,11 @@ const CLOUD: [File; 6] = [
     ("records.js", SCRIPT, include_bytes!("cloud/records.js")),
 ];
 
-/// Whose page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Page {
-    /// The status page of a gateway.
+    /// The gateway's status page.
     Edge,
-    /// The console of the cloud.
+    /// The cloud's web console.
     Cloud,
 }
 
@@ -71,7 +70,8 @@ impl Page {
         }
     }
 
-    /// The answer to a GET of `path`; `None`: it is none of the page's. `known`: the request's `If-None-Match`.
+    /// Returns the response to a GET of `path`, or `None` if the page has no such file. `known` is the request's
+    /// `If-None-Match` header.
     pub fn answer(self, path: &str, known: Option<&HeaderValue>) -> Option<Response<Bytes>> {
         let name = if path == "/" { "" } else { path.strip_prefix(DIR).filter(|name| !name.is_empty())? };
         let (_, content_type, bytes) = self.files().iter().chain(&COMMON).find(|(of, ..)| *of == name)?;
@@ -91,8 +91,8 @@ impl Page {
     }
 }
 
-/// What every file is sent with. A browser asks each time whether it is still the same: after an upgrade no old script
-/// meets a new interface.
+/// Response headers for every embedded file. `no-cache` forces revalidation, so that a browser never runs an old script
+/// against an upgraded API.
 const HEADERS: [(HeaderName, &str); 7] = [
     (CACHE_CONTROL, "no-cache"),
     (CONTENT_SECURITY_POLICY, POLICY),
@@ -107,7 +107,7 @@ const HEADERS: [(HeaderName, &str); 7] = [
 mod tests {
     use super::*;
 
-    /// All files of both pages together: the program has a budget.
+    /// Limit on the total size of both pages' files, because the binary has a size budget.
     const BYTES_MAX: usize = 100 << 10;
 
     fn text(page: Page, path: &str) -> String {

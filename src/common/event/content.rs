@@ -1,43 +1,46 @@
-//! What a sender sends again when it repeats an event. [pure]
+//! Defines which parts of an event are compared to detect a duplicate. [pure]
 //!
-//! A sender that got no answer sends the event again with the same id. A device that counts its ids from 1 again after a restart uses
-//! an id for a second event, which must not be lost. So an event is a repetition only if its content is the same as well.
+//! A sender that gets no response retries with the same ID. But a device that restarts its ID counter at 1 after a
+//! reboot reuses an ID for a different event, which must not be lost. An event is therefore a duplicate only if its
+//! content matches too.
 //!
-//! The content is what the sender sent, without attributes that the gateway adds or that differ from attempt to attempt
-//! ([`VARIABLE`]). `time` belongs to it if the sender gave one: it says when something happened. The CloudEvents SDKs for JavaScript
-//! and Python set it when the event is made; the one for Go sets a missing time at each `Send`.
+//! The content is what the sender sent, minus the attributes that the gateway adds or that change between attempts
+//! ([`VARIABLE`]). It includes `time` if the sender set it, because that is when the event occurred. The CloudEvents
+//! SDKs for JavaScript and Python set `time` when the event is created; the Go SDK fills in a missing time on every
+//! `Send`.
 
 use super::trace::{TRACEPARENT, TRACESTATE};
 use super::{Event, EventRef, Timestamp};
 
-/// Attributes of a scored event: the model that is in use, as `name@version`, and its score.
+/// Extension attribute that names the active model that scored the event, as `name@version`.
 pub const MODEL: &str = "tgmodel";
-/// See [`MODEL`].
+/// Extension attribute that holds the active model's score.
 pub const SCORE: &str = "tgscore";
-/// The same of the candidate beside it.
+/// Extension attribute that names the shadow model that scored the event, as `name@version`.
 pub const SHADOW_MODEL: &str = "tgshadowmodel";
-/// See [`SHADOW_MODEL`].
+/// Extension attribute that holds the shadow model's score.
 pub const SHADOW_SCORE: &str = "tgshadowscore";
 
-/// When an event expires that was published with a time to live: counted from each attempt.
+/// Extension attribute that holds the expiry time of an event published with a TTL. It is recomputed for every attempt.
 pub const EXPIRATION: &str = "expiration";
 
-/// Attributes that do not belong to the content. A client may begin a new span for each attempt.
+/// Attributes ignored by duplicate detection. The trace context is among them because a client may start a new span for
+/// each retry.
 const VARIABLE: [&str; 7] = [TRACEPARENT, TRACESTATE, EXPIRATION, MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE];
 
-/// An event's key, source and id, and its content.
+/// The identity (key, source and ID) and content of an event, as compared by duplicate detection.
 #[derive(Clone, Debug)]
 pub struct Content<'a> {
-    /// Key, source, id, type, content type and schema. An attribute that is there is not empty.
+    /// Key, source, ID, type, content type and schema. An empty string means absent, since attributes cannot be empty.
     texts: [&'a str; 6],
     time: Option<Timestamp>,
-    /// In the order of their names: some SDKs write them in another order each time.
+    /// Sorted by name, because some SDKs serialize extensions in a different order each time.
     extensions: Vec<(&'a str, &'a str)>,
     data: &'a [u8],
 }
 
 impl<'a> Content<'a> {
-    /// The content of an event as it came.
+    /// Extracts the content of a newly received event.
     pub fn of(event: &'a Event) -> Self {
         let Event { id, source, ty, datacontenttype, dataschema, .. } = event;
         let texts: [&str; 6] = [
@@ -52,7 +55,8 @@ impl<'a> Content<'a> {
         Self::new(texts, (!event.time_is_ours).then_some(event.time), extensions, &event.data)
     }
 
-    /// The content of a stored event, with its time and without: its record does not tell whether the sender gave one.
+    /// Returns the content of a stored event both with and without `time`, because the record does not say whether the
+    /// sender set it.
     pub fn of_stored(event: &EventRef<'a>) -> [Self; 2] {
         let (content_type, schema) = (event.datacontenttype.unwrap_or_default(), event.dataschema.unwrap_or_default());
         let texts = [event.key(), event.source, event.id, event.ty, content_type, schema];
@@ -71,12 +75,13 @@ impl<'a> Content<'a> {
         Self { texts, time, extensions, data }
     }
 
-    /// Key, source and id.
+    /// Returns the key, source and ID, which together identify the event.
     pub fn name(&self) -> &[&'a str] {
         &self.texts[..3]
     }
 
-    /// Hands all of it to a hash function. Each part follows its length, so that ("ab", "c") is not ("a", "bc").
+    /// Feeds the identity and content to a hash function. Each field is length-prefixed, so that ("ab", "c") and ("a",
+    /// "bc") hash differently.
     pub fn feed(&self, mut update: impl FnMut(&[u8])) {
         let mut part = |bytes: &[u8]| {
             update(&(bytes.len() as u64).to_le_bytes());

@@ -1,4 +1,4 @@
-//! The event: CloudEvents 1.0 context attributes and data, its limits, and its record on disk; MQTT topics as text. [pure]
+//! The CloudEvents 1.0 event type with its limits and on-disk format, plus MQTT topic matching. [pure]
 
 pub mod content;
 pub mod pattern;
@@ -14,51 +14,56 @@ use bytes::Bytes;
 pub use record::{EventRef, RecordError};
 pub use time::Timestamp;
 
-/// Longest attribute value (id, source, type, subject, …), in bytes of UTF-8. CloudEvents 1.0 sets no
-/// limit but asks intermediaries to forward events of 64 KiB in all; Pulsar carries these as properties.
+/// Maximum length of an attribute value (id, source, type, subject, …) in UTF-8 bytes.
+///
+/// CloudEvents 1.0 sets no limit, but requires intermediaries to forward events of up to 64 KiB in total. Attributes
+/// travel as Pulsar message properties.
 pub const ATTRIBUTE_BYTES_MAX: usize = 1024;
 
-/// Most extension attributes one event may carry.
+/// Maximum number of extension attributes per event.
 pub const EXTENSIONS_MAX: usize = 32;
 
-/// Longest extension name. CloudEvents 1.0 §"Naming conventions" says names should not exceed 20.
+/// Maximum length of an extension attribute name. CloudEvents 1.0 ("Naming conventions") recommends at most 20
+/// characters.
 pub const EXTENSION_NAME_BYTES_MAX: usize = 64;
 
-/// One event. Attribute names are CloudEvents 1.0's.
+/// A CloudEvents 1.0 event. The fields are named after the specification's context attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// `id`: with `source` it identifies the event.
+    /// Identifies the event together with `source`.
     pub id: String,
-    /// The sender gave no id and we made one: no repetition can ever match it.
+    /// Whether the gateway generated the ID because the sender gave none. Such an event is never treated as a
+    /// duplicate.
     pub id_is_ours: bool,
-    /// `source`: a URI reference.
+    /// URI reference that identifies the producer of the event.
     pub source: String,
-    /// `type`.
+    /// The CloudEvents `type` attribute.
     pub ty: String,
-    /// `subject`: the device.
+    /// The device that the event is about.
     pub subject: Option<String>,
-    /// `time`.
     pub time: Timestamp,
-    /// The sender gave no time and we took that of the receipt: a repetition gets another one. Not stored.
+    /// Whether `time` is the arrival time because the sender gave none, so that a retry gets a different time. This
+    /// flag is not stored.
     pub time_is_ours: bool,
-    /// `datacontenttype`.
     pub datacontenttype: Option<String>,
-    /// `dataschema`: a URI.
+    /// URI of the schema that `data` conforms to.
     pub dataschema: Option<String>,
-    /// Extension attributes in the order given: lower-case ASCII letters and digits, unique.
+    /// Extension attributes in their original order. Names are unique and consist of lowercase ASCII letters and
+    /// digits.
     pub extensions: Vec<(String, String)>,
-    /// `data`, exactly the bytes that were sent.
+    /// The payload, byte for byte as it was sent.
     pub data: Bytes,
 }
 
 impl Event {
-    /// The key that keeps events in order: the subject; without one, the source.
+    /// Returns the ordering key: the subject, or the source if there is no subject.
     pub fn key(&self) -> &str {
         self.subject.as_deref().unwrap_or(&self.source)
     }
 
-    /// Checks what every way in must check: required attributes, limits, names.
-    /// The error is a sentence for the sender.
+    /// Validates required attributes, size limits and extension names. Every ingest path must call this.
+    ///
+    /// The error message is meant for the sender.
     pub fn check(&self) -> Result<(), String> {
         required("id", &self.id)?;
         required("source", &self.source)?;
@@ -71,13 +76,13 @@ impl Event {
             }
         }
         if self.extensions.len() > EXTENSIONS_MAX {
-            return Err(format!("{} extension attributes; at most {EXTENSIONS_MAX} are taken", self.extensions.len()));
+            return Err(format!("the event has {} extension attributes, the limit is {EXTENSIONS_MAX}", self.extensions.len()));
         }
         for (i, (name, value)) in self.extensions.iter().enumerate() {
             extension_name(name)?;
             text(name, value)?;
             if self.extensions[..i].iter().any(|(earlier, _)| earlier == name) {
-                return Err(format!("extension attribute {name:?} is given twice"));
+                return Err(format!("duplicate extension attribute {name:?}"));
             }
         }
         Ok(())
@@ -93,11 +98,11 @@ fn required(name: &str, value: &str) -> Result<(), String> {
 
 fn text(name: &str, value: &str) -> Result<(), String> {
     if value.len() > ATTRIBUTE_BYTES_MAX {
-        return Err(format!("attribute {name:?} has {} bytes; at most {ATTRIBUTE_BYTES_MAX} are taken", value.len()));
+        return Err(format!("attribute {name:?} has {} bytes, the limit is {ATTRIBUTE_BYTES_MAX}", value.len()));
     }
     // CloudEvents 1.0 §"Type System": no control characters in strings.
     if value.chars().any(char::is_control) {
-        return Err(format!("attribute {name:?} has a control character"));
+        return Err(format!("attribute {name:?} contains a control character"));
     }
     Ok(())
 }
@@ -108,7 +113,8 @@ fn extension_name(name: &str) -> Result<(), String> {
         && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     if !well_formed {
         return Err(format!(
-            "extension attribute {name:?}: names have 1 to {EXTENSION_NAME_BYTES_MAX} lower-case letters and digits"
+            "invalid extension attribute name {name:?}; use 1 to {EXTENSION_NAME_BYTES_MAX} lower-case letters and \
+             digits"
         ));
     }
     Ok(())
@@ -135,9 +141,9 @@ mod tests {
         assert!(refused(Event { subject: Some(String::new()), ..sample("1") }).contains("subject"));
         let named = |name: &str| Event { extensions: vec![(name.into(), "v".into())], ..sample("1") };
         assert!(refused(named("Upper")).contains("Upper"));
-        assert!(refused(named("")).contains("names have"));
+        assert!(refused(named("")).contains("invalid extension attribute name"));
         let twice = vec![("a".into(), "1".into()), ("a".into(), "2".into())];
-        assert!(refused(Event { extensions: twice, ..sample("1") }).contains("twice"));
+        assert!(refused(Event { extensions: twice, ..sample("1") }).contains("duplicate"));
         let many = (0..33).map(|i| (format!("e{i}"), String::new())).collect();
         assert!(refused(Event { extensions: many, ..sample("1") }).contains("33"));
     }

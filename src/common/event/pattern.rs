@@ -1,7 +1,9 @@
-//! Patterns of event types: `*` and letters. [pure]
+//! Wildcard matching for event types. [pure]
 
-/// `*` stands for any run of characters, also none; everything else for itself.
-/// Linear but for one step back per `*`: a pattern cannot make it slow.
+/// Returns whether `text` matches `pattern`, in which `*` matches zero or more characters and everything else is
+/// literal.
+///
+/// Only the most recent `*` is backtracked, so no pattern causes exponential run time.
 pub fn matches(pattern: &str, text: &str) -> bool {
     let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
     let (mut p, mut t) = (0, 0);

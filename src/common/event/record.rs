@@ -1,78 +1,64 @@
-//! An event as it lies on disk. [pure]
+//! Binary encoding of an event on disk. [pure]
 //!
 //! ```text
 //! length u32 · crc32 u32 · version u8 · flags u8 · time i64 (ns) ·
 //! id · source · type · subject · datacontenttype · dataschema   (u16 length + bytes; 0xFFFF: absent) ·
-//! extensions u8 × (name, value)  · data (the rest)
+//! extensions (u16 total length + name, value pairs) · data (the rest)
 //! ```
-//! All numbers are little-endian; `length` counts what follows it, `crc32` (IEEE) covers what follows it.
+//! All numbers are little-endian. `length` and `crc32` (IEEE) each cover the bytes that follow them.
 
 use bytes::Bytes;
 
 use super::{Event, Timestamp};
 use crate::sys::fields::FieldReader;
 
-/// The version written; a reader refuses others.
+/// Version of the record format. [`decode`] rejects every other version.
 pub const VERSION: u8 = 1;
 
 const ABSENT: u16 = u16::MAX;
 const HEAD: usize = 8;
 const FLAG_ID_IS_OURS: u8 = 1;
 
-/// Why bytes are not a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The bytes end before the record does.
-    #[error("the record is cut short")]
+    #[error("the event record is truncated")]
     Short,
-    /// The checksum does not match.
-    #[error("the record's checksum is wrong: the bytes were changed after they were written")]
+    #[error("the event record has a wrong checksum: it was corrupted after it was written")]
     Checksum,
-    /// Written by a version of Tidegate that this one cannot read.
-    #[error("the record has version {0}; this Tidegate reads version {VERSION}")]
+    #[error("the event record has format version {0}, but this Tidegate only reads version {VERSION}")]
     Version(u8),
-    /// The checksum is right and the content is not: a defect of the writer.
-    #[error("the record's fields do not fit together")]
+    /// The checksum matches but the fields cannot be parsed, which indicates a bug in the writer.
+    #[error("the event record is malformed")]
     Malformed,
 }
 
-/// An event that borrows from its record.
+/// A zero-copy view of an encoded event. See [`Event`] for the meaning of the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EventRef<'a> {
-    /// See [`Event::id`].
     pub id: &'a str,
-    /// See [`Event::id_is_ours`].
     pub id_is_ours: bool,
-    /// See [`Event::source`].
     pub source: &'a str,
-    /// See [`Event::ty`].
     pub ty: &'a str,
-    /// See [`Event::subject`].
     pub subject: Option<&'a str>,
-    /// See [`Event::time`].
     pub time: Timestamp,
-    /// See [`Event::datacontenttype`].
     pub datacontenttype: Option<&'a str>,
-    /// See [`Event::dataschema`].
     pub dataschema: Option<&'a str>,
     extensions: &'a [u8],
-    /// See [`Event::data`].
     pub data: &'a [u8],
 }
 
 impl<'a> EventRef<'a> {
-    /// The key that keeps events in order: the subject; without one, the source.
+    /// Returns the ordering key: the subject, or the source if there is no subject.
     pub fn key(&self) -> &'a str {
         self.subject.unwrap_or(self.source)
     }
 
-    /// The extension attributes, in the order given.
+    /// Iterates over the extension attributes in their original order.
     pub fn extensions(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let mut rest = FieldReader(self.extensions);
         std::iter::from_fn(move || Some((text(&mut rest)??, text(&mut rest)??)))
     }
 
-    /// A copy that owns its parts.
     pub fn to_event(&self) -> Event {
         Event {
             id: self.id.to_owned(),
@@ -90,7 +76,7 @@ impl<'a> EventRef<'a> {
     }
 }
 
-/// Bytes that [`encode`] will append for `event`.
+/// Returns the number of bytes that [`encode`] appends for `event`.
 pub fn encoded_len(event: &Event) -> usize {
     let optional = |t: &Option<String>| 2 + t.as_ref().map_or(0, String::len);
     HEAD + 1
@@ -107,7 +93,7 @@ pub fn encoded_len(event: &Event) -> usize {
         + event.data.len()
 }
 
-/// Appends the record of `event`, which must have passed [`Event::check`].
+/// Appends the encoded `event` to `out`. The event must have passed [`Event::check`].
 pub fn encode(event: &Event, out: &mut Vec<u8>) {
     let start = out.len();
     out.reserve(encoded_len(event));
@@ -135,14 +121,14 @@ pub fn encode(event: &Event, out: &mut Vec<u8>) {
     out[start + 4..start + HEAD].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The total length of the record at the start of `bytes`, if its length field is there.
+/// Returns the total length of the record at the start of `bytes`, or `None` if the length field is incomplete.
 pub fn peek_len(bytes: &[u8]) -> Option<usize> {
     let length = bytes.get(..4)?;
-    // Saturating: where addresses have 32 bits, the sum would be a short length again.
+    // Saturate, because on 32-bit targets the sum could wrap around to a small length.
     Some((u32::from_le_bytes([length[0], length[1], length[2], length[3]]) as usize).saturating_add(4))
 }
 
-/// Reads the record at the start of `bytes`; with it, the number of bytes it took.
+/// Decodes the record at the start of `bytes` and returns the event and the record's length.
 pub fn decode(bytes: &[u8]) -> Result<(EventRef<'_>, usize), RecordError> {
     let total = peek_len(bytes).ok_or(RecordError::Short)?;
     if total < HEAD + 2 {
@@ -171,7 +157,7 @@ fn read(flags: u8, mut from: FieldReader<'_>) -> Option<EventRef<'_>> {
     Some(EventRef { id, id_is_ours, source, ty, subject, time, datacontenttype, dataschema, extensions, data: from.0 })
 }
 
-/// `Some(None)`: the attribute is absent.
+/// Reads a length-prefixed string. Returns `Some(None)` for an absent attribute and `None` for malformed input.
 fn text<'a>(from: &mut FieldReader<'a>) -> Option<Option<&'a str>> {
     match from.u16()? {
         ABSENT => Some(None),

@@ -1,11 +1,11 @@
-//! Events for tests.
+//! Sample events for tests.
 
 use bytes::Bytes;
 
 use super::Event;
 use super::time::Timestamp;
 
-/// A reading of the device `dev-1`.
+/// Returns a sample sensor reading from the device `dev-1`.
 pub fn sample(id: &str) -> Event {
     Event {
         id: id.to_owned(),

@@ -1,33 +1,31 @@
-//! An instant as CloudEvents writes it (RFC 3339), to the nanosecond, in UTC. [pure]
+//! UTC timestamps with nanosecond precision, formatted as RFC 3339 as CloudEvents requires. [pure]
 
 use chrono::{DateTime, SecondsFormat};
 
-/// Nanoseconds since 1970-01-01T00:00:00Z: years 1678 to 2262.
+/// Nanoseconds since the Unix epoch, which covers the years 1678 to 2262.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(i64);
 
 impl Timestamp {
-    /// From whole milliseconds since 1970; saturates at the ends of the range.
+    /// Converts milliseconds since the Unix epoch, saturating at the ends of the range.
     pub fn from_unix_ms(ms: i64) -> Self {
         Self(ms.saturating_mul(1_000_000))
     }
 
-    /// From nanoseconds since 1970.
     pub fn from_unix_ns(ns: i64) -> Self {
         Self(ns)
     }
 
-    /// Nanoseconds since 1970.
     pub fn unix_ns(self) -> i64 {
         self.0
     }
 
-    /// Milliseconds since 1970, rounded down.
+    /// Returns the milliseconds since the Unix epoch, rounded down.
     pub fn unix_ms(self) -> i64 {
         self.0.div_euclid(1_000_000)
     }
 
-    /// Reads RFC 3339, any offset. The error is a sentence for the sender.
+    /// Parses an RFC 3339 time with any UTC offset. The error message is meant for the sender.
     pub fn parse(text: &str) -> Result<Self, String> {
         let time = DateTime::parse_from_rfc3339(text)
             .map_err(|e| format!("time {text:?} is not an RFC 3339 time such as 2026-01-31T12:00:00Z: {e}"))?;

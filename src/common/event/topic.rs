@@ -1,48 +1,44 @@
-//! MQTT topic names and topic filters as text: which are valid, what matches what (MQTT 5.0 §4.7, 3.1.1 §4.7). [pure]
+//! Validation and matching of MQTT topic names and topic filters (MQTT 5.0 §4.7, 3.1.1 §4.7). [pure]
 
 use std::fmt;
 
-/// Longest topic name or filter, in bytes of UTF-8: a length field has 16 bits (MQTT 5.0 §1.5.4, §4.7.3).
+/// Maximum length of a topic name or filter in UTF-8 bytes, set by MQTT's 16-bit length field (MQTT 5.0 §1.5.4,
+/// §4.7.3).
 pub const TOPIC_BYTES_MAX: usize = 65_535;
 
-/// Most levels of a topic name or filter. The standard has no limit but the length, that is 65,536 levels. A tree of
-/// filters is walked with a stack frame per level, and what a client subscribes to costs a node per level: 128 keep
-/// that below 64 KiB of stack and are many times what anybody uses (mosquitto takes 200).
+/// Maximum number of levels in a topic name or filter.
+///
+/// The standard only limits the length, which allows 65,536 levels. Walking the filter tree takes one stack frame per
+/// level, and a subscription takes one node per level. 128 levels need less than 64 KiB of stack and are far more than
+/// real topics use (mosquitto allows 200).
 pub const TOPIC_LEVELS_MAX: usize = 128;
 
-/// Where shared subscriptions begin (MQTT 5.0 §4.8.2).
+/// Prefix of a shared subscription (MQTT 5.0 §4.8.2).
 const SHARE: &str = "$share/";
 
-/// Why a text is no topic name or no topic filter. To be read after its subject: "topic filter "a/#/b": …".
+/// The reason a topic name or filter is invalid. Callers prefix the message with the offending text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TopicError {
-    /// [MQTT-4.7.3-1].
-    #[error("it is empty; write at least one character")]
+    #[error("the topic is empty; use at least one character")]
     Empty,
-    /// [MQTT-4.7.3-3].
-    #[error("it has {0} bytes; at most {TOPIC_BYTES_MAX} are possible")]
+    #[error("the topic has {0} bytes, the limit is {TOPIC_BYTES_MAX}")]
     TooLong(usize),
-    /// [MQTT-4.7.3-2].
-    #[error("it has the character U+0000 in it; leave it out")]
+    #[error("the topic contains the character U+0000; remove it")]
     Nul,
-    /// Our limit.
-    #[error("it has {0} levels; at most {TOPIC_LEVELS_MAX} are taken")]
+    #[error("the topic has {0} levels, the limit is {TOPIC_LEVELS_MAX}")]
     TooManyLevels(usize),
-    /// [MQTT-4.7.0-1].
-    #[error("a topic name has no + or #; these are for filters")]
+    #[error("a topic name must not contain + or #; wildcards are only allowed in filters")]
     WildcardInName,
-    /// [MQTT-4.7.1-1].
-    #[error("# stands alone and only at the end, as in \"a/#\"")]
+    #[error("the wildcard # must be the entire last level of the filter, as in \"a/#\"")]
     MultiLevel,
-    /// [MQTT-4.7.1-2].
-    #[error("+ stands alone between slashes, as in \"a/+/b\"")]
+    #[error("the wildcard + must be an entire level of the filter, as in \"a/+/b\"")]
     SingleLevel,
-    /// [MQTT-4.8.2-1], [MQTT-4.8.2-2].
-    #[error("a shared subscription is written $share/group/filter; neither is empty, and the group has no + or #")]
+    #[error("invalid shared subscription; use $share/group/filter with a non-empty group and filter, and no + or # in \
+         the group")]
     Share,
 }
 
-/// Checks a topic name.
+/// Validates a topic name, which must not contain wildcards (MQTT-4.7.0-1).
 pub fn check_name(name: &str) -> Result<(), TopicError> {
     if name.bytes().any(|b| matches!(b, b'+' | b'#')) {
         return Err(TopicError::WildcardInName);
@@ -50,7 +46,8 @@ pub fn check_name(name: &str) -> Result<(), TopicError> {
     check_text(name)
 }
 
-/// What holds for names and filters alike.
+/// Applies the rules common to names and filters: not empty (MQTT-4.7.3-1), no U+0000 (MQTT-4.7.3-2), limited length
+/// (MQTT-4.7.3-3) and depth.
 fn check_text(text: &str) -> Result<(), TopicError> {
     if text.is_empty() {
         return Err(TopicError::Empty);
@@ -72,7 +69,7 @@ fn check_text(text: &str) -> Result<(), TopicError> {
     Ok(())
 }
 
-/// A valid topic filter, with or without `$share/group/` before it.
+/// A valid topic filter with an optional `$share/group/` prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Filter<'a> {
     group: Option<&'a str>,
@@ -80,8 +77,10 @@ pub struct Filter<'a> {
 }
 
 impl<'a> Filter<'a> {
-    /// Checks a filter as it comes in SUBSCRIBE and UNSUBSCRIBE. `$share/…` means the same in 3.1.1, which does not
-    /// know it: its clients have come to expect it of brokers.
+    /// Parses a filter from SUBSCRIBE or UNSUBSCRIBE.
+    ///
+    /// Shared subscriptions (MQTT-4.8.2-1, MQTT-4.8.2-2) are also accepted from MQTT 3.1.1 clients. That version does
+    /// not define them, but its clients expect brokers to support them.
     pub fn parse(text: &'a str) -> Result<Self, TopicError> {
         if text.len() > TOPIC_BYTES_MAX {
             return Err(TopicError::TooLong(text.len()));
@@ -99,17 +98,17 @@ impl<'a> Filter<'a> {
         }
     }
 
-    /// The group that shares the subscription.
+    /// Returns the group name if this is a shared subscription.
     pub fn group(self) -> Option<&'a str> {
         self.group
     }
 
-    /// What is matched, without `$share/group/`.
+    /// Returns the filter without its `$share/group/` prefix.
     pub fn pattern(self) -> &'a str {
         self.pattern
     }
 
-    /// How many levels it has, without the share.
+    /// Returns the number of levels, not counting the `$share/group/` prefix.
     pub fn levels(self) -> usize {
         self.pattern.split('/').count()
     }
@@ -124,6 +123,7 @@ impl fmt::Display for Filter<'_> {
     }
 }
 
+/// Validates the use of the wildcards `#` (MQTT-4.7.1-1) and `+` (MQTT-4.7.1-2) in a filter.
 fn check_pattern(pattern: &str) -> Result<(), TopicError> {
     check_text(pattern)?;
     let mut levels = pattern.split('/').peekable();
@@ -138,19 +138,20 @@ fn check_pattern(pattern: &str) -> Result<(), TopicError> {
     Ok(())
 }
 
-/// A wildcard in the first level does not match what the server keeps for itself [MQTT-4.7.2-1].
+/// Returns whether `topic` starts with `$` and `pattern` with a wildcard, in which case they must not match
+/// (MQTT-4.7.2-1).
 pub fn hidden(pattern: &str, topic: &str) -> bool {
     topic.starts_with('$') && pattern.starts_with(['+', '#'])
 }
 
-/// Whether a pattern, that is a valid filter without `$share/group/`, matches a topic name (MQTT 5.0 §4.7).
+/// Returns whether `pattern`, a valid filter without `$share/group/`, matches a topic name (MQTT 5.0 §4.7).
 pub fn matches(pattern: &str, topic: &str) -> bool {
     if hidden(pattern, topic) {
         return false;
     }
     let mut topic = topic.split('/');
     for level in pattern.split('/') {
-        // Also where the topic has just ended: a/# matches its parent a (§4.7.1.2).
+        // Also matches if the topic has no more levels: a/# matches its parent a (§4.7.1.2).
         if level == "#" {
             return true;
         }
@@ -162,13 +163,13 @@ pub fn matches(pattern: &str, topic: &str) -> bool {
     topic.next().is_none()
 }
 
-/// Whether every topic that the pattern `inner` matches is matched by the pattern `outer`: who may read `outer` may
-/// read `inner`.
+/// Returns whether the filter `outer` matches every topic that `inner` matches, so that permission for `outer` implies
+/// permission for `inner`.
 pub fn covers(outer: &str, inner: &str) -> bool {
     if hidden(outer, inner) {
         return false;
     }
-    // The same in other words, because no topic has no levels or is empty.
+    // These filters are equivalent, because a topic is never empty and has at least one level.
     let inner = match inner {
         "#" => "+/#",
         "/#" => "/+/#",
@@ -188,12 +189,12 @@ pub fn covers(outer: &str, inner: &str) -> bool {
     inner.next().is_none()
 }
 
-/// Whether some topic may be matched by both patterns.
+/// Returns whether any topic could match both filters.
 pub fn overlap(a: &str, b: &str) -> bool {
     let (mut a, mut b) = (a.split('/'), b.split('/'));
     loop {
         match (a.next(), b.next()) {
-            // Also where the other one has just ended.
+            // A # also matches if the other filter has no more levels.
             (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
             (Some(one), Some(other)) if one == other || one == "+" || other == "+" => {}
             _ => return false,
@@ -299,12 +300,12 @@ mod tests {
             assert_eq!(Filter::parse(text).map(drop), filter, "filter {start:?}");
             assert_eq!(check_name(text), name, "name {start:?}");
         }
-        // The limit is one of the whole filter, and one of the pattern's levels.
+        // The length limit applies to the whole filter, the level limit only to the pattern.
         assert_eq!(Filter::parse(&format!("$share/g/{}", &long[8..])), Err(TooLong(65_537)));
         assert!(Filter::parse(&format!("$share/g/{}", levels(128))).is_ok());
     }
 
-    /// Level by level, as the standard says it.
+    /// Reference matcher that compares level by level, as the MQTT specification describes.
     fn reference(pattern: &[&str], topic: &[&str]) -> bool {
         match (pattern, topic) {
             (["#"], _) => true,
@@ -323,7 +324,7 @@ mod tests {
         prop::collection::vec(select(levels), 1..=most).prop_map(|levels| levels.join("/"))
     }
 
-    /// All texts of up to `most` levels over these.
+    /// Returns every topic of up to `most` levels built from `levels`.
     fn all(levels: &[&str], most: usize) -> Vec<String> {
         let mut texts: Vec<String> = levels.iter().map(|&level| level.to_owned()).collect();
         let mut start = 0;
@@ -338,8 +339,8 @@ mod tests {
         texts
     }
 
-    /// Every pair of filters of up to three levels, against every topic of one level more, with a level ("z") that
-    /// stands for all other names.
+    /// Checks every pair of filters of up to three levels against every topic of up to four. The level "z" stands for
+    /// all other names.
     #[test]
     fn a_filter_covers_another_if_it_matches_all_its_topics() {
         let topics = all(&["a", "", "$SYS", "z"], 4);

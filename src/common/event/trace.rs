@@ -1,46 +1,49 @@
-//! Which trace an event belongs to: W3C Trace Context, and the attributes that CloudEvents' "Distributed Tracing" extension makes
-//! of it. [pure]
+//! Parses W3C Trace Context and stores it in the attributes of the CloudEvents "Distributed Tracing" extension. [pure]
 //!
-//! The attributes say where the event began, and stay as they are on all its way. What is not valid is as good as nothing
-//! (Trace Context §3.2.2.3): an event is never refused for it.
+//! The attributes record where the event originated and are never changed in transit. An invalid trace context is
+//! ignored (Trace Context §3.2.2.3) and never causes an event to be rejected.
 
 use std::fmt;
 
 use super::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, record};
 
-/// Attribute, HTTP header, MQTT user property and Pulsar property: trace, span and flags.
+/// Name of the attribute, HTTP header, MQTT user property and Pulsar property that carries the trace ID, span ID and
+/// flags.
 pub const TRACEPARENT: &str = "traceparent";
 
-/// The same for what tracing systems add in their own words.
+/// Name of the attribute, header or property that carries vendor-specific trace data.
 pub const TRACESTATE: &str = "tracestate";
 
-/// Most members of a `tracestate` (Trace Context §3.3.1.1).
+/// Maximum number of list members in a `tracestate` (Trace Context §3.3.1.1).
 const MEMBERS_MAX: usize = 32;
 
-/// Members above this are the first to go when a `tracestate` is too long (§3.3.1.5).
+/// When a `tracestate` must be truncated, members longer than this many bytes are removed first (Trace Context
+/// §3.3.1.5).
 const MEMBER_BYTES: usize = 128;
 
-/// Longest key and longest value of a member (§3.3.1.3).
+/// Maximum length of the key and of the value of a `tracestate` member (Trace Context §3.3.1.3).
 const WORD_BYTES_MAX: usize = 256;
 
-/// The trace is recorded (§3.2.2.5.1).
+/// The `sampled` trace flag: spans of this trace are recorded (Trace Context §3.2.2.5.1).
 const SAMPLED: u8 = 1;
 
-/// Flags that have a meaning: the trace id is random (Level 2, §2.2.2.5.2). Others must be sent as 0.
+/// The defined trace flags: `sampled` and `random-trace-id` (Trace Context Level 2, §2.2.2.5.2). All other bits must be
+/// sent as 0.
 const KNOWN_FLAGS: u8 = SAMPLED | 2;
 
-/// A place in a trace: `00-<trace>-<span>-<flags>`.
+/// A parsed W3C `traceparent` value: `00-<trace>-<span>-<flags>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceParent {
-    /// The trace; not all zeroes.
+    /// Trace ID, never all zeros.
     pub trace: [u8; 16],
-    /// The span that what comes next is a child of; not all zeroes.
+    /// ID of the span that becomes the parent of the next span, never all zeros.
     pub span: [u8; 8],
     flags: u8,
 }
 
 impl TraceParent {
-    /// Reads a `traceparent`; `None`: it is none. Of a later version what this one knows (§3.2.2.1, §3.2.4).
+    /// Parses a `traceparent`, or returns `None` if it is invalid. For a future version, only the version 00 fields are
+    /// read (§3.2.2.1, §3.2.4).
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = text.as_bytes();
         let (known, rest) = bytes.split_at_checked(55)?;
@@ -55,17 +58,16 @@ impl TraceParent {
         is_valid.then_some(Self { trace, span, flags: flags & KNOWN_FLAGS })
     }
 
-    /// The beginning of a recorded trace, in a span of its own.
+    /// Starts a new sampled trace whose root span is `span`.
     pub fn new(trace: [u8; 16], span: [u8; 8]) -> Self {
         Self { trace, span, flags: KNOWN_FLAGS }
     }
 
-    /// Whether its spans are recorded.
     pub fn is_sampled(&self) -> bool {
         self.flags & SAMPLED != 0
     }
 
-    /// The same trace from another span on.
+    /// Returns the same trace and flags with a different span ID.
     pub fn at(self, span: [u8; 8]) -> Self {
         Self { span, ..self }
     }
@@ -78,7 +80,7 @@ impl fmt::Display for TraceParent {
     }
 }
 
-/// Lower-case hexadecimal digits, two for each byte.
+/// Decodes lowercase hexadecimal digits, two per byte.
 fn hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
     let value = |digit: u8| match digit {
         b'0'..=b'9' => Some(digit - b'0'),
@@ -92,7 +94,7 @@ fn hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
     Some(out)
 }
 
-/// What a request or a message says of its trace.
+/// The validated `traceparent` and `tracestate` of an HTTP request or MQTT message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceContext {
     traceparent: String,
@@ -106,19 +108,20 @@ impl From<TraceParent> for TraceContext {
 }
 
 impl TraceContext {
-    /// Of all its headers or properties of these names, in their order. `None`: it says nothing that is valid.
+    /// Builds the context from all `traceparent` and `tracestate` headers or properties, in order. Returns `None`
+    /// unless there is exactly one valid `traceparent`.
     pub fn new<'a>(
         mut traceparents: impl Iterator<Item = &'a str>,
         tracestates: impl Iterator<Item = &'a str>,
     ) -> Option<Self> {
         let parent = TraceParent::parse(traceparents.next()?.trim())?;
-        // Two do not say which of them holds.
+        // More than one `traceparent` is ambiguous.
         let alone = traceparents.next().is_none();
         alone.then(|| Self { traceparent: parent.to_string(), tracestate: state(tracestates) })
     }
 
-    /// Writes it into an event that says nothing of its trace itself, as far as it has room: as a record it may have
-    /// `bytes_max`.
+    /// Adds the trace attributes to an event that has none of its own. Attributes are omitted if they would exceed the
+    /// extension limit or grow the record beyond `bytes_max`.
     pub fn give(&self, event: &mut Event, bytes_max: u64) {
         if says_something(event) {
             return;
@@ -134,17 +137,18 @@ impl TraceContext {
     }
 }
 
-/// Whether an event brings a word of its own about its trace, right or wrong: it is its sender's.
+/// Returns whether the sender set trace attributes on the event. They are kept even if they are invalid.
 pub fn says_something(event: &Event) -> bool {
     event.extensions.iter().any(|(name, _)| is_ours(name))
 }
 
-/// Whether an attribute of this name is about the trace.
+/// Returns whether `name` is `traceparent` or `tracestate`.
 pub fn is_ours(name: &str) -> bool {
     name == TRACEPARENT || name == TRACESTATE
 }
 
-/// One list of all `tracestate`s, as long as an attribute can be; `None`: there is none, or it is not valid.
+/// Joins all `tracestate` values into one list, truncated to the attribute size limit. Returns `None` if the list is
+/// empty or invalid.
 fn state<'a>(lists: impl Iterator<Item = &'a str>) -> Option<String> {
     let members = lists.flat_map(|list| list.split(',')).map(|member| member.trim_matches([' ', '\t']));
     let mut members: Vec<&str> = members.filter(|member| !member.is_empty()).take(MEMBERS_MAX + 1).collect();
@@ -161,7 +165,8 @@ fn state<'a>(lists: impl Iterator<Item = &'a str>) -> Option<String> {
     (!members.is_empty()).then(|| members.join(","))
 }
 
-/// `key=value` of §3.3.1.3, in which Level 2 lets a key begin with a digit.
+/// Returns whether `member` is a valid `key=value` pair (Trace Context §3.3.1.3). As in Level 2, a key may start with a
+/// digit.
 fn is_member(member: &str) -> bool {
     let Some((key, value)) = member.split_once('=') else { return false };
     let of_key = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"_-*/@".contains(&b);
@@ -190,7 +195,7 @@ mod tests {
         let parent = TraceParent::parse(PARENT).unwrap();
         assert_eq!((parent.to_string().as_str(), parent.is_sampled()), (PARENT, true));
         assert!(!TraceParent::parse(&PARENT.replace("-01", "-00")).unwrap().is_sampled());
-        // Later versions may say more, behind another dash.
+        // Later versions may append fields after another dash.
         for later in ["cc", "01"].map(|version| PARENT.replacen("00", version, 1)) {
             for more in ["", "-", "-what-else"] {
                 assert_eq!(TraceParent::parse(&format!("{later}{more}")), Some(parent), "{later}{more}");
@@ -237,7 +242,7 @@ mod tests {
         ] {
             assert_eq!(read(&[bad]), None, "{bad}");
         }
-        // Too long: long members first, then from the end.
+        // An oversized value is truncated: long members are dropped first, then members from the end.
         let members = (0..8).map(|i| format!("k{i}={}", "x".repeat(124))).collect::<Vec<_>>().join(",");
         let long = format!("{members},l={},last=1", "y".repeat(200));
         let kept = read(&[&long]).unwrap();

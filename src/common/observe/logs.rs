@@ -1,4 +1,4 @@
-//! Log lines on standard error, for people or as JSON.
+//! Logging to standard error, as human-readable text or JSON.
 
 use std::io::IsTerminal;
 
@@ -7,21 +7,19 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, fmt, reload};
 
-/// Shape of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
     Human,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Changes how much is logged while the process runs. Cheap to clone.
+/// Handle for changing the log level at run time. Cheap to clone.
 #[derive(Clone)]
 pub struct Logs(reload::Handle<Targets, Registry>);
 
 impl Logs {
-    /// Starts logging. The error says what is wrong with `log.level`.
+    /// Installs the global `tracing` subscriber. Fails if `level`, the value of `log.level`, is invalid.
     pub fn start(format: LogFormat, level: &str) -> Result<Self, String> {
         let (filter, handle) = reload::Layer::new(filter(level)?);
         let lines = fmt::layer().with_writer(std::io::stderr);
@@ -33,25 +31,26 @@ impl Logs {
         Ok(Self(handle))
     }
 
-    /// For tests: of a log that nobody writes.
+    /// Returns a handle that is not attached to any subscriber, for tests.
     #[cfg(any(test, feature = "testing"))]
     pub fn none() -> Self {
         Self(reload::Layer::new(Targets::new()).1)
     }
 
-    /// From here on `log.level`.
+    /// Replaces the log filter with a new value of `log.level`.
     pub fn set(&self, level: &str) -> Result<(), String> {
         self.0.reload(filter(level)?).map_err(|e| e.to_string())
     }
 }
 
-/// The crates of Tidegate. A log line comes from a module of one of them, such as `tidegate_edge::uplink`; in `log.level` it is
-/// `tidegate::uplink`, wherever the module is.
+/// Tidegate's crate names. In `log.level`, operators write `tidegate::uplink` for a target such as
+/// `tidegate_edge::uplink`, without knowing which crate has the module.
 const CRATES: [&str; 9] = ["cli", "cloud", "common", "config", "edge", "fleet", "mqtt", "pulsar", "storage"];
 
-/// Targets and levels only: what `EnvFilter` can do beside that needs an engine for regular expressions.
+/// Parses `log.level` into a filter of targets and levels. `EnvFilter` is avoided because its extra features pull in a
+/// regex engine.
 fn filter(level: &str) -> Result<Targets, String> {
-    // `Targets` takes a space for a part of the name.
+    // `Targets` would treat whitespace as part of a target name.
     let bare: String = level.split_whitespace().collect();
     let in_crates = |part: &str| match part.strip_prefix("tidegate::") {
         Some(module) if module.split([':', '=']).next().is_some_and(|first| CRATES.contains(&first)) => {
@@ -62,7 +61,7 @@ fn filter(level: &str) -> Result<Targets, String> {
     };
     let targets: Vec<String> = bare.split(',').map(in_crates).collect();
     targets.join(",").parse().map_err(|e| {
-        format!("log.level {level:?}: {e}; write a level such as \"info\", or \"info,tidegate::uplink=debug\"")
+        format!("invalid log.level {level:?}: {e}; use a level such as \"info\", or \"info,tidegate::uplink=debug\"")
     })
 }
 

@@ -1,4 +1,4 @@
-//! The registry that every module adds its own metrics to, and its OpenMetrics text.
+//! The process-wide Prometheus registry and its OpenMetrics text encoding.
 
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,7 +24,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Those of this process; how it is itself is among them.
+    /// Creates a registry that already contains the process metrics (clock, start time, age of the oldest operation).
     pub fn of_process(clock: &Clock) -> Self {
         let new = Self::default();
         let process = Process { clock: clock.clone(), started_ms: clock.unix_ms() };
@@ -32,20 +32,21 @@ impl Metrics {
         new
     }
 
-    /// Lets a module register its metrics.
+    /// Calls `add` with the locked registry, so that a module can register its metrics.
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
         add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Everything in OpenMetrics text format.
+    /// Encodes all metrics in the OpenMetrics text format.
     pub fn text(&self) -> Result<String, std::fmt::Error> {
         let mut out = String::new();
         encode(&mut out, &self.0.lock().unwrap_or_else(PoisonError::into_inner))?;
-        Ok(out)
+        Ok(super::renamed::with_old_metrics(&out))
     }
 }
 
-/// Creates a family that exports `labels` from the start. Otherwise the rate of a new label misses its first count.
+/// Creates a metric family that exports all `labels` from the start. Otherwise `rate()` would miss the first increment
+/// of a new label.
 pub fn family<L, M>(labels: impl IntoIterator<Item = L>) -> Family<L, M>
 where
     L: Clone + Hash + Eq,
@@ -93,7 +94,7 @@ macro_rules! metrics {
             $($($(#[$shared_doc])* $shared_shown $shared: $Shared,)*)?
         }
 
-        /// The metrics of all labels.
+        /// The metric families, which hold one series per label value.
         #[derive(Clone, Debug)]
         $seen struct $All {
             $($field: $crate::metrics!(@family $Label, $Type),)*
@@ -116,7 +117,7 @@ macro_rules! metrics {
                 new
             }
 
-            /// Returns the metrics of one label and creates them if necessary.
+            /// Returns the metrics for one label value, creating them on first use.
             $seen fn of(&self, label: impl Into<$Label>) -> $Name {
                 let label = label.into();
                 $Name {

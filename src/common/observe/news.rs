@@ -1,18 +1,18 @@
-//! Keeps what is tried again and again, perhaps for weeks, from filling the log.
+//! Suppresses repeated log lines, so that an operation that is retried for weeks does not flood the log.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What lasts is said again after this time.
+/// Interval at which a persistent problem is logged again.
 const AGAIN_AFTER: Duration = Duration::from_secs(3600);
 
-/// What comes again after so long is another trouble.
+/// A message that recurs after a gap this long counts as a new problem and is logged immediately.
 const OVER_AFTER: Duration = Duration::from_secs(600);
 
-/// Most different lines in that time: the words may change with every attempt.
+/// Maximum number of distinct messages logged per repeat interval, because an error text may differ on every attempt.
 const LINES_MAX: usize = 16;
 
-/// What the log was told of one thing lately.
+/// Remembers the messages recently logged about one operation, so that repeats can be suppressed.
 #[derive(Debug, Default)]
 pub struct News(Mutex<Vec<Told>>);
 
@@ -20,12 +20,12 @@ pub struct News(Mutex<Vec<Told>>);
 struct Told {
     line: String,
     said: Instant,
-    /// When it came last, said or not.
+    /// The last time the message occurred, whether or not it was logged.
     came: Instant,
 }
 
 impl News {
-    /// Whether `line` belongs in the log; from here on it counts as said.
+    /// Returns whether `line` should be logged now, and if so records it as logged.
     pub fn is_new(&self, line: &str) -> bool {
         self.is_new_at(Instant::now(), line)
     }
@@ -45,7 +45,7 @@ impl News {
         has_room
     }
 
-    /// All is well again: whatever comes next is new.
+    /// Clears the history after a recovery, so that the next failure is logged immediately.
     pub fn forget(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }

@@ -1,4 +1,4 @@
-//! How the process itself is, for /metrics, read when somebody asks.
+//! Process-level metrics, computed on each scrape of `/metrics`.
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -8,30 +8,30 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use crate::sys::clock::Clock;
 use crate::sys::pulse;
 
-/// Shows it.
+/// Prometheus collector for the wall clock, the start time and the age of the oldest running operation.
 #[derive(Debug)]
 pub struct Process {
-    /// What it labels events with.
+    /// The wall clock that also timestamps events.
     pub clock: Clock,
-    /// When it started, by that clock, in ms since 1970.
+    /// Process start time according to `clock`, in ms since the Unix epoch.
     pub started_ms: i64,
 }
 
 impl Collector for Process {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let seconds = |ms: i64| ms as f64 / 1000.0;
-        // What waits for a disk that hangs is in no other metric before it ends.
+        // An operation that is blocked on a hung disk appears in no other metric until it finishes.
         let oldest = pulse::oldest().map_or(0.0, |(_, age)| age.as_secs_f64());
         for (name, help, value) in [
-            ("oldest_work_seconds", "Age of the oldest piece of work under way, such as a commit; 0: none is", oldest),
+            ("oldest_work_seconds", "Age of the oldest operation in progress, such as a disk commit, or 0 if there is none", oldest),
             (
                 "clock_timestamp_seconds",
-                "This machine's clock, since 1970; Prometheus compares it with its own",
+                "Current Unix time on this machine, for comparison with the Prometheus server's clock",
                 seconds(self.clock.unix_ms()),
             ),
             (
                 "start_timestamp_seconds",
-                "When this process started, by the machine's clock of then, since 1970",
+                "Unix time at which this process started, according to the machine's clock at that moment",
                 seconds(self.started_ms),
             ),
         ] {

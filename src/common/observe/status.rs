@@ -1,4 +1,4 @@
-//! What the uplink says of itself, for the status page: written by the link tasks, read by the HTTP interface.
+//! Uplink status for the status page. The lane tasks write it and the HTTP API reads it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,67 +9,65 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LinkState {
-    /// No uplink is configured: events are only buffered.
+    /// No uplink is configured, so events are only buffered on disk.
     #[default]
     Off,
-    /// Trying to connect.
     Connecting,
-    /// Connected; finding out what the broker has.
+    /// Connected, and determining which events the broker already has.
     Resuming,
-    /// Connected and delivering.
+    /// Connected and delivering events.
     Up,
-    /// The last attempt failed; waiting for the next.
+    /// The last connection attempt failed, and the lane is waiting to retry.
     Down,
-    /// A limit of the link lets nothing be sent now.
-    Held,
+    /// Delivery is paused by quiet hours or a data limit.
+    #[serde(rename = "held")]
+    Paused,
 }
 
-/// One lane's link.
+/// Status of one lane's connection to Pulsar.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LinkStatus {
-    /// What it does now.
     pub state: LinkState,
-    /// Since when, ms since 1970 by this machine's clock.
+    /// When `state` last changed, in ms since the Unix epoch.
     pub since_ms: i64,
-    /// The last error in words, and what to do; kept after recovery.
+    /// The most recent error message, including its remedy. It is kept after the link recovers.
     pub last_error: Option<String>,
-    /// When that was, ms since 1970.
+    /// When `last_error` occurred, in ms since the Unix epoch.
     pub last_error_ms: Option<i64>,
-    /// Which limit holds the lane back, and until when.
+    /// The limit that pauses delivery, and when the pause ends.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub held: Option<String>,
-    /// The cluster it delivers to, where there are several.
+    pub paused_by: Option<String>,
+    /// The cluster that the lane delivers to, if standby clusters are configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// Events sent and not yet confirmed.
+    /// Number of events sent to Pulsar but not yet confirmed.
     pub in_flight: u64,
-    /// Bytes that its connections have carried since the start, both ways, as TCP has them.
+    /// TCP payload bytes sent and received by the lane's connections since startup.
     pub wire_bytes: u64,
-    /// Of this day, where that is limited.
+    /// Bytes sent and received today, if a daily data limit is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wire_bytes_today: Option<u64>,
-    /// Of this month, where that is limited.
+    /// Bytes sent and received this month, if a monthly data limit is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wire_bytes_month: Option<u64>,
-    /// Somebody else wants to deliver as this gateway: what that means, and what to do.
+    /// Explanation and remedy, set while another gateway tries to deliver under the same identity.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub twin: Option<String>,
-    /// Something an operator should mend although events flow, such as deduplication being off.
+    pub duplicate_identity: Option<String>,
+    /// A problem that does not stop delivery but should be fixed, such as deduplication being disabled on the broker.
     pub warning: Option<String>,
 }
 
-/// All links, by lane. Cheap to clone.
+/// Shared map from lane name to link status. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Links(Arc<Mutex<BTreeMap<String, LinkStatus>>>);
 
 impl Links {
-    /// Changes the entry of `lane`.
     pub fn update(&self, lane: &str, change: impl FnOnce(&mut LinkStatus)) {
         let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         change(links.entry(lane.to_owned()).or_default());
     }
 
-    /// A copy of all entries.
+    /// Returns a copy of the status of every lane.
     pub fn snapshot(&self) -> BTreeMap<String, LinkStatus> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

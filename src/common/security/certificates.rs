@@ -1,4 +1,4 @@
-//! How long certificates are still valid, and when to speak of it.
+//! Tracks certificate expiry, for warnings and metrics.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,37 +16,38 @@ use crate::sys::tasks::Tasks;
 
 const DAY_S: i64 = 86_400;
 
-/// How often the files of [`Shown`] are read: whoever renews one looks whether the alert ends.
+/// Interval at which client certificate files are reread, so that an expiry alert clears soon after a renewal.
 const READ_EVERY: Duration = Duration::from_secs(60);
 
-/// Days before the end at which a warning is due: time to order one, to be reminded, to act today.
+/// Days before expiry at which a warning is logged: time to order a certificate, a reminder, and a last call.
 const WARN_DAYS: [i64; 3] = [21, 7, 1];
 
-/// The certificates of a PEM file, in their order.
+/// Reads all certificates from a PEM file, in order.
 pub fn read(file: &Path) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
     CertificateDer::pem_file_iter(file)?.collect()
 }
 
-/// Where a chain is broken: the first certificate (from 1) that the one behind it did not sign, by their names.
+/// Returns the 1-based position of the first certificate whose issuer is not the subject of the next one. Signatures
+/// are not verified.
 pub fn broken_at(chain: &[CertificateDer<'_>]) -> Option<usize> {
     let parsed: Vec<_> = chain.iter().map_while(|der| x509_parser::parse_x509_certificate(der).ok()).collect();
     let broken = parsed.windows(2).position(|pair| pair[0].1.issuer() != pair[1].1.subject());
     broken.map(|index| index + 1)
 }
 
-/// When the first certificate of a file ends.
+/// The period in which all certificates of a file are valid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Expiry {
-    /// The file.
     pub file: PathBuf,
-    /// From then on none of it is valid, in seconds since 1970.
+    /// The latest `notBefore` of the certificates, in seconds since the Unix epoch.
     pub not_before_s: i64,
-    /// Until then all of it is valid, in seconds since 1970.
+    /// The earliest `notAfter` of the certificates, in seconds since the Unix epoch.
     pub not_after_s: i64,
 }
 
 impl Expiry {
-    /// Of the certificates of `file`: the latest begin and the earliest end. `None`: one cannot be read, or there is none.
+    /// Computes the common validity period of `certificates`. Returns `None` if the list is empty or one of them cannot
+    /// be parsed.
     pub fn of(file: &Path, certificates: &[CertificateDer<'_>]) -> Option<Self> {
         let mut all = certificates.iter().map(|der| {
             let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
@@ -61,41 +62,40 @@ impl Expiry {
         Some(Self { file: file.to_owned(), not_before_s, not_after_s })
     }
 
-    /// Whole days left; negative: over for so many.
+    /// Returns the whole days until expiry, or a negative number after expiry.
     pub fn days_left(&self, now_s: i64) -> i64 {
         (self.not_after_s - now_s).div_euclid(DAY_S)
     }
 
-    /// Why it is of no use now, if it is not.
+    /// Returns an error message if a certificate has expired or is not valid yet.
     pub fn trouble(&self, now_s: i64) -> Option<String> {
         let file = self.file.display();
         if now_s > self.not_after_s {
-            return Some(format!("{file} has expired {} days ago; renew it", -self.days_left(now_s)));
+            return Some(format!("the certificate {file} has expired ({} days ago); renew it", -self.days_left(now_s)));
         }
         (now_s < self.not_before_s).then(|| {
-            format!("{file} is not valid yet: it begins in {} h; is this machine's clock right?", {
+            format!("the certificate {file} is not valid yet (it becomes valid in {} h); check this machine's clock", {
                 (self.not_before_s - now_s) / 3600 + 1
             })
         })
     }
 
-    /// How urgent it is: 0 with time enough, one more for each of [`WARN_DAYS`] that has passed, the most once it is over.
+    /// Returns the warning level: the number of [`WARN_DAYS`] thresholds passed, plus one after expiry.
     pub fn urgency(&self, now_s: i64) -> usize {
         let passed = WARN_DAYS.iter().filter(|days| self.not_after_s - now_s <= **days * DAY_S).count();
         passed + usize::from(now_s > self.not_after_s)
     }
 }
 
-/// Label of a file.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub(super) struct FileLabel {
     file: String,
 }
 
-/// When certificates end, by file, in seconds since 1970.
+/// Certificate expiry times by file, in seconds since the Unix epoch.
 pub(super) type Ends = Family<FileLabel, Gauge>;
 
-/// Shows these and no others.
+/// Replaces all series of the expiry metric with `expiries`.
 pub(super) fn show(ends: &Ends, expiries: &[Expiry]) {
     ends.clear();
     for expiry in expiries {
@@ -104,15 +104,15 @@ pub(super) fn show(ends: &Ends, expiries: &[Expiry]) {
     }
 }
 
-/// The certificates that this process shows to others, such as Pulsar: /metrics has their ends.
+/// Exports the expiry times of the client certificates that this process presents to Pulsar and other servers.
 #[derive(Debug)]
 pub struct Shown(watch::Sender<Vec<PathBuf>>);
 
 impl Shown {
-    /// None yet. Looks at them until `tasks` stops.
+    /// Spawns the monitoring task with an empty file list. The task runs until `tasks` stops.
     pub fn start(tasks: &Tasks, metrics: &Metrics) -> Self {
         let ends = Ends::default();
-        let help = "When a certificate that this gateway shows to Pulsar, or to another broker, ends, since 1970";
+        let help = "Unix time at which a client certificate for Pulsar or a bridged broker expires";
         metrics.register(|r| r.register("client_certificate_expiry_timestamp_seconds", help, ends.clone()));
         let (files, wanted) = watch::channel(Vec::new());
         let stopping = tasks.stopping().clone();
@@ -122,13 +122,13 @@ impl Shown {
         Self(files)
     }
 
-    /// These files have them from here on.
+    /// Replaces the list of monitored certificate files.
     pub fn set(&self, files: Vec<PathBuf>) {
         self.0.send_replace(files);
     }
 }
 
-/// Shows the ends of what is in the files, also once others are in their places.
+/// Rereads the certificate files periodically and when the list changes, and updates the expiry gauges.
 async fn keep(ends: Ends, mut wanted: watch::Receiver<Vec<PathBuf>>) {
     let mut shown = Vec::new();
     loop {
@@ -142,7 +142,7 @@ async fn keep(ends: Ends, mut wanted: watch::Receiver<Vec<PathBuf>>) {
         }
         let changed = tokio::time::timeout(READ_EVERY, wanted.changed()).await;
         if matches!(changed, Ok(Err(_))) {
-            return; // nobody sets them any more
+            return; // the monitor was dropped
         }
     }
 }
@@ -203,7 +203,7 @@ mod tests {
         let urgencies = [30, 21, 8, 7, 2, 1, 0, -1].map(|day| expiry.urgency(at(day)));
         assert_eq!(urgencies, [0, 1, 1, 2, 2, 3, 3, 4]);
         assert_eq!(expiry.trouble(at(1)), None);
-        assert!(expiry.trouble(at(-3)).unwrap().contains("expired 3 days ago"));
+        assert!(expiry.trouble(at(-3)).unwrap().contains("has expired (3 days ago)"));
         assert!(expiry.trouble(0).unwrap().contains("clock"));
         assert_eq!(Expiry::of(Path::new("a.pem"), &[]), None);
     }

@@ -1,7 +1,7 @@
-//! The local token: a secret in a file that only the service's user and root can read.
+//! The local token: a secret in a file that only the service user and root can read.
 //!
-//! Where no operators are named, whoever shows it may change things. An address is no credential: behind a proxy on this machine
-//! every request of the world comes from 127.0.0.1.
+//! If no operators are configured, this token authorizes changes. The client's address is not used as a credential,
+//! because behind a local proxy every request comes from 127.0.0.1.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -13,58 +13,59 @@ use subtle::ConstantTimeEq as _;
 use crate::sys::hex::show_hex;
 use crate::sys::{files, random};
 
-/// The file's name in the data directory.
+/// Name of the token file in the data directory.
 pub const FILE: &str = "local.token";
 
 const MODE: u32 = 0o600;
 
-/// Random bytes of a token; the file has twice as many hexadecimal digits.
+/// Number of random bytes in a token. The file stores them as hexadecimal digits.
 const TOKEN_BYTES: usize = 32;
 
-/// More than a token and the end of its line.
+/// Read limit for the token file, large enough for a token and a line ending.
 const FILE_BYTES_MAX: u64 = 128;
 
-/// The token as its process knows it.
+/// Verifies the local token. Only its hash is kept in memory.
 #[derive(Debug, Default)]
 pub struct LocalToken {
     path: PathBuf,
-    /// SHA-256 of the token. `None`: the file can be neither read nor written, and nobody has the token.
+    /// SHA-256 of the token. `None` if the file could not be read or created, in which case no token is accepted.
     hash: Option<[u8; 32]>,
 }
 
 impl LocalToken {
-    /// Reads the token in `data_dir`, or creates it at the first start. Blocks on the disk.
+    /// Reads the token from `data_dir`, creating it on the first start. Performs blocking I/O.
     pub fn load(data_dir: &Path) -> Self {
         let path = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned()).join(FILE);
         let token = read_or_create(&path).inspect_err(|error| {
-            tracing::error!(file = %path.display(), %error, "cannot read or create the local token; no local commands are taken until the next start");
+            tracing::error!(file = %path.display(), %error, "cannot read or create the local token; commands that need it are denied until the next restart");
         });
         Self { hash: token.ok().map(|token| hash_of(token.as_bytes())), path }
     }
 
-    /// Whether `shown` is the token.
+    /// Checks in constant time whether `shown` is the local token.
     pub fn is(&self, shown: &[u8]) -> bool {
         self.hash.is_some_and(|hash| hash.ct_eq(&hash_of(shown)).into())
     }
 
-    /// Says where the token is, for whoever was denied without it.
+    /// Returns a hint on where to find the token, for the response to a denied request.
     pub fn hint(&self) -> String {
         let path = self.path.display();
         match self.hash {
             Some(_) => format!(
-                "send authorization: Bearer … with the token in {path}, which tidegate on that machine finds by itself"
+                "send authorization: Bearer … with the token in {path}, which the tidegate CLI reads automatically \
+                 on that machine"
             ),
-            None => format!("there is no token in {path}, and the log says why"),
+            None => format!("there is no token in {path} (see the log for the reason)"),
         }
     }
 }
 
-/// Reads the token in `data_dir`; `Ok(None)`: no process has created one there.
+/// Reads the token from `data_dir`. Returns `Ok(None)` if no process has created one there.
 pub fn read(data_dir: &Path) -> io::Result<Option<String>> {
     read_file(&data_dir.join(FILE))
 }
 
-/// Takes a file that a power cut has ruined for one that is not there.
+/// Reads a token file. A file corrupted by a power cut is treated as missing.
 fn read_file(path: &Path) -> io::Result<Option<String>> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
@@ -82,12 +83,12 @@ fn read_or_create(path: &Path) -> io::Result<String> {
     }
     let data_dir = path.parent().unwrap_or(Path::new("."));
     files::create_data_dir(data_dir)?;
-    // Cloud processes may share the directory, and start at the same time.
+    // Several cloud processes may share the directory and start at the same time.
     let _lock = files::lock_dir(data_dir)?;
     if let Some(token) = read_file(path)? {
         return Ok(token);
     }
-    // The new file must not inherit the permissions of the ruined one.
+    // The new file must not inherit the permissions of the corrupted one.
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}

@@ -1,5 +1,4 @@
-//! Rustls set-up: whom we trust as a client, what we show as a server, and how long that lasts. And who guesses waits, and nobody
-//! takes all connections.
+//! TLS setup for clients and servers, certificate expiry, the local token, login throttling and connection limits.
 
 pub mod certificates;
 pub mod local_token;

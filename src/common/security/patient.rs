@@ -1,9 +1,10 @@
-//! Verifies certificates on a machine whose clock may say 1970, as a board without a battery does until somebody tells it the time: those of
-//! servers that it connects to, and those of devices that connect to it.
+//! Verifies server and client certificates on a machine whose clock may be far behind. A board without an RTC battery
+//! starts in 1970 until its clock is set.
 //!
-//! rustls' own verifier does the work; only the time that it is given differs: the latest of this machine's clock, of [`EARLIEST_S`], and of the moment at
-//! which the newest certificate of the chain begins. That an authority has signed it says that this moment has come. So a certificate is never refused
-//! because it is *not yet* valid, and one that has expired is accepted only if it ended between that time and now, while the clock is wrong.
+//! Verification is delegated to rustls, but with an adjusted time: the latest of the system clock, [`EARLIEST_S`] and
+//! the newest `notBefore` in the chain. A CA's signature on a certificate shows that its `notBefore` has passed. A
+//! certificate is therefore never rejected as *not yet* valid. An expired one is accepted only while the clock is
+//! wrong, and only if it expired between the adjusted time and the real time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,27 +19,25 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::sys::clock::EARLIEST_S;
 
-/// For servers' certificates.
+/// Server certificate verifier that tolerates a system clock that is behind.
 #[derive(Debug)]
 pub struct Patient(Arc<WebPkiServerVerifier>);
 
 impl Patient {
-    /// Trusts `roots`.
     pub fn new(roots: RootCertStore, provider: Arc<CryptoProvider>) -> Result<Self, VerifierBuilderError> {
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().map(Self)
     }
 }
 
-/// For clients' certificates.
+/// Client certificate verifier that tolerates a system clock that is behind.
 #[derive(Debug)]
 pub struct PatientWithClients {
     verifier: Arc<dyn ClientCertVerifier>,
-    /// That the clock is behind is said once, not for every device.
+    /// Whether the clock warning has been logged, so that it is not repeated for every device.
     said: AtomicBool,
 }
 
 impl PatientWithClients {
-    /// Trusts whom `verifier` trusts.
     pub fn new(verifier: Arc<dyn ClientCertVerifier>) -> Self {
         Self { verifier, said: AtomicBool::new(false) }
     }
@@ -48,11 +47,12 @@ fn say_behind(then: UnixTime, now: UnixTime) {
     let behind_s = then.as_secs() - now.as_secs();
     tracing::warn!(
         behind_s,
-        "this machine's clock is behind by so much at least; set it, or certificates that have expired are accepted"
+        "this machine's clock is behind, so expired certificates may be accepted; set the clock"
     );
 }
 
-/// The time at which a chain is judged by a clock that says `now`.
+/// Returns the time at which to validate `chain`: the latest of `now`, [`EARLIEST_S`] and every `notBefore` in the
+/// chain.
 fn time<'c>(now: UnixTime, chain: impl Iterator<Item = &'c CertificateDer<'c>>) -> UnixTime {
     let begins = chain.filter_map(|der| {
         let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
@@ -158,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    /// 2024 to `until`, by an authority that began in 2020.
+    /// Issues a server certificate that is valid from the year `from` to the year `until`.
     fn server(authority: &CertifiedIssuer<'_, KeyPair>, from: i32, until: i32) -> CertificateDer<'static> {
         let mut params = CertificateParams::new(vec!["pulsar.example".to_owned()]).unwrap();
         (params.not_before, params.not_after) = (date_time_ymd(from, 1, 1), date_time_ymd(until, 1, 1));
@@ -185,7 +185,7 @@ mod tests {
             match verifier.verify_server_cert(certificate, &[], &name, &[], now) {
                 Ok(_) => "fine",
                 Err(Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => "expired",
-                // The other authority has the same name.
+                // The other CA has the same name, so the signature check is what fails.
                 Err(Error::InvalidCertificate(CertificateError::BadSignature)) => "forged",
                 Err(e) => panic!("{e}"),
             }

@@ -1,4 +1,4 @@
-//! The places for connections, or for some of them, and who has how many.
+//! Limits the number of concurrent connections, with a fair share per client address.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,18 +9,19 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use super::throttle;
 use crate::sys::fair_share::FairShare;
 
-/// Share of all connections that one address may have.
+/// Fair share per address: up to three times the number of free slots, which is about 75% of an otherwise idle
+/// listener.
 const SHARE: FairShare = FairShare(3);
 
-/// The places of one way in.
+/// The connection slots of one listener.
 #[derive(Debug)]
 pub struct Places {
     free: Arc<Semaphore>,
-    /// By address; not those of this machine, whose proxy may bring everybody.
+    /// Open connections per address. Loopback is exempt, because a local proxy may forward all clients.
     taken: Mutex<HashMap<IpAddr, usize>>,
 }
 
-/// A connection's place, free again when dropped.
+/// An occupied connection slot, released on drop.
 #[derive(Debug)]
 pub struct Place {
     places: Arc<Places>,
@@ -29,22 +30,21 @@ pub struct Place {
 }
 
 impl Places {
-    /// So many, all of them free.
     pub fn new(places: usize) -> Arc<Self> {
         Arc::new(Self { free: Arc::new(Semaphore::new(places)), taken: Mutex::default() })
     }
 
-    /// Waits until one is free.
+    /// Waits for a free connection slot.
     pub async fn free(&self) -> Result<OwnedSemaphorePermit, AcquireError> {
         self.free.clone().acquire_owned().await
     }
 
-    /// One, if there is any.
+    /// Takes a free connection slot without waiting.
     pub fn try_free(&self) -> Option<OwnedSemaphorePermit> {
         self.free.clone().try_acquire_owned().ok()
     }
 
-    /// Gives a free place to a connection from `peer`, unless that address has its share.
+    /// Assigns an acquired slot to a connection from `peer`. Returns `None` if that address has used up its fair share.
     pub fn give(self: &Arc<Self>, permit: OwnedSemaphorePermit, peer: IpAddr) -> Option<Place> {
         let source = (!peer.to_canonical().is_loopback()).then(|| throttle::source(peer));
         if let Some(source) = source {

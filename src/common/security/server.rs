@@ -1,7 +1,7 @@
-//! TLS for what listens: certificate, key, authorities of clients; and new ones in their place without a restart.
+//! Server-side TLS for the listeners. The certificate, key and client CA certificates are reloaded without a restart.
 //!
-//! A connection keeps what it was accepted with. After a change nobody resumes an older session: what a resumed session
-//! says of its client was verified by the authorities of before.
+//! Open connections keep the settings they were accepted with. TLS sessions from before a reload cannot be resumed,
+//! because their client certificates were verified against the old CA certificates.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,22 +27,21 @@ use crate::sys::clock::Clock;
 use crate::sys::tasks::Tasks;
 use crate::sys::watch::{Look, Looks, Watched};
 
-/// The section `[tls]` of the configuration.
+/// The `[tls]` section of the configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tls {
-    /// PEM file with the certificate and those between it and its authority.
+    /// PEM file with the server certificate followed by any intermediate certificates.
     pub certificate_file: Option<PathBuf>,
-    /// PEM file with its private key.
+    /// PEM file with the server's private key.
     pub key_file: Option<PathBuf>,
-    /// PEM file with the authorities that clients' certificates come from.
+    /// PEM file with the CA certificates that client certificates are verified against.
     pub client_ca_file: Option<PathBuf>,
-    /// Whether clients show a certificate.
     pub client_certificates: ClientCertificates,
-    /// Oldest version of TLS that is spoken.
+    /// Minimum TLS version that clients may use.
     pub min_version: TlsVersion,
 }
 
-/// Whether clients show a certificate.
+/// Whether TLS clients are asked or required to present a certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientCertificates {
     #[default]
@@ -51,7 +50,6 @@ pub enum ClientCertificates {
     Required,
 }
 
-/// A version of TLS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TlsVersion {
     #[default]
@@ -59,51 +57,44 @@ pub enum TlsVersion {
     V13,
 }
 
-/// Why TLS cannot be offered with these files.
+/// An error in loading the server's TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerTlsError {
-    /// No certificate is configured.
     #[error(
-        "TLS: no certificate is configured; set tls.certificate_file and tls.key_file (\"tidegate keys server\" makes both)"
+        "no TLS certificate is configured; set tls.certificate_file and tls.key_file (\"tidegate keys server\" \
+         creates both)"
     )]
     NotConfigured,
-    /// A file cannot be read, or is not what it should be.
-    #[error("{key} {}: {reason}", path.display())]
+    /// The file named by the configuration key `key` is unreadable or invalid.
+    #[error("cannot use {key} {}: {reason}", path.display())]
     File {
-        /// The key of the configuration.
         key: &'static str,
-        /// The file.
         path: PathBuf,
-        /// What is wrong and the way out.
+        /// The cause, followed by the remedy if there is one.
         reason: String,
     },
-    /// Certificate and key are not a pair.
     #[error(
-        "tls.key_file {}: is not the key of {}; copy both again, or make a new pair with \"tidegate keys server\"",
+        "tls.key_file {} does not match the certificate {}; copy both again, or create a new pair with \"tidegate \
+         keys server\"",
         key.display(),
         certificate.display()
     )]
     NoPair {
-        /// The certificate's file.
         certificate: PathBuf,
-        /// The key's file.
         key: PathBuf,
     },
-    /// The authorities for clients' certificates are bad.
-    #[error("tls.client_ca_file: {0}")]
+    #[error("invalid tls.client_ca_file: {0}")]
     Authorities(tls::TlsError),
-    /// Rustls refuses the set-up.
-    #[error("TLS: {0}")]
+    #[error("cannot set up TLS: {0}")]
     Setup(String),
-    /// Signals cannot be listened for.
-    #[error("cannot listen for SIGHUP: {0}")]
+    #[error("cannot install the SIGHUP handler: {0}")]
     Signal(io::Error),
 }
 
-/// What new connections are accepted with.
+/// The loaded TLS configuration that new connections use.
 #[derive(Debug, Default)]
 struct Current {
-    /// `None`: the files have been bad since the start.
+    /// `None` if no valid certificate has been loaded since startup.
     server: Option<Arc<ServerConfig>>,
     expiries: Vec<Expiry>,
 }
@@ -116,52 +107,52 @@ struct Shared {
     trouble: Mutex<Option<String>>,
 }
 
-/// TLS for one listener. Cheap to clone; all share the certificate.
+/// TLS acceptor for one listener. Clones are cheap and share the certificate.
 #[derive(Clone, Debug)]
 pub struct ServerTls {
     shared: Arc<Shared>,
     protocols: &'static [&'static [u8]],
 }
 
-/// TLS on the status page.
+/// The TLS section of the status page.
 #[derive(Clone, Debug, Serialize)]
 pub struct TlsStatus {
-    /// The files with certificates, and when they end.
+    /// The certificate files in use and their expiry times.
     pub certificates: Vec<CertificateStatus>,
-    /// Why changed files are not in force.
+    /// The reason the last reload of the TLS files failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// One file with certificates.
+/// Expiry of one certificate file, for the status page.
 #[derive(Clone, Debug, Serialize)]
 pub struct CertificateStatus {
-    /// The file.
     pub file: PathBuf,
-    /// Its first end, in seconds since 1970.
+    /// The earliest expiry of a certificate in the file, in seconds since the Unix epoch.
     pub expires_unix_s: i64,
-    /// Whole days until then; negative: over.
+    /// Whole days until expiry, negative after expiry.
     pub days_left: i64,
 }
 
 impl ServerTls {
-    /// Reads the files of `[tls]`. A certificate that has expired is loud in the log, but no reason to refuse: a gateway
-    /// that is restarted in its fourth year, or whose clock is wrong, must still take what comes without TLS.
+    /// Loads the files named in `[tls]`. An expired certificate is logged as an error but does not fail the load.
+    ///
+    /// A gateway that is restarted after years, or whose clock is wrong, must still serve its listeners without TLS.
     pub fn load(config: impl Into<Tls>, clock: &Clock) -> Result<Self, ServerTlsError> {
         let config = config.into();
         let current = read(&config)?;
         for trouble in current.troubles(clock) {
-            tracing::error!("TLS: {trouble}; clients will refuse it");
+            tracing::error!("clients will reject the TLS certificate: {trouble}");
         }
         Ok(Self::with(current, config, clock))
     }
 
-    /// The same where bad files, which a power cut may have left, are no reason to refuse either: who comes by TLS has to
-    /// wait until [`ServerTls::watch`] finds them good.
+    /// Like [`Self::load`], but also tolerates invalid files, which a power cut can leave behind. TLS connections fail
+    /// until [`ServerTls::watch`] finds valid files.
     pub fn load_or_wait(config: impl Into<Tls>, clock: &Clock) -> Self {
         let config = config.into();
         Self::load(config.clone(), clock).unwrap_or_else(|error| {
-            tracing::error!(%error, "started without a certificate: nobody gets in by TLS until its files are good");
+            tracing::error!(%error, "started without a certificate; TLS connections fail until the files in [tls] are valid");
             Self::with(Current::default(), config, clock)
         })
     }
@@ -172,20 +163,22 @@ impl ServerTls {
         Self { shared: Arc::new(shared), protocols: &[] }
     }
 
-    /// The same for a listener that speaks `protocols` (ALPN, RFC 7301). A client that offers others only is refused,
-    /// so that nobody's bytes for one protocol are taken for another's; one that offers none is served.
+    /// Returns an acceptor that negotiates one of `protocols` with ALPN (RFC 7301).
+    ///
+    /// A client that offers only other protocols is rejected, which prevents cross-protocol attacks. A client that does
+    /// not use ALPN is accepted.
     #[must_use]
     pub fn speaking(&self, protocols: &'static [&'static [u8]]) -> Self {
         Self { shared: self.shared.clone(), protocols }
     }
 
-    /// Looks at the files until `tasks` stops: changed ones are in force for new connections within seconds, bad ones
-    /// are not. Registers the certificates' ends in `metrics`.
+    /// Watches the TLS files until `tasks` stops, and exports their expiry times. Valid changes apply to new
+    /// connections within seconds; invalid files are ignored.
     pub fn watch(&self, tasks: &Tasks, metrics: &Metrics) -> Result<(), ServerTlsError> {
         let mut looks = Looks::new().map_err(ServerTlsError::Signal)?;
         let gauges = Gauges::new(metrics);
         let mut watcher = Watcher { shared: self.shared.clone(), files: watched(&self.shared.config), gauges, said: 0 };
-        // What changed between the first reading and now is found at once.
+        // Pick up any change made since the initial load.
         watcher.look(Look::Asked);
         let stopping = tasks.stopping().clone();
         tasks.spawn("TLS files", async move {
@@ -204,8 +197,10 @@ impl ServerTls {
         Ok(())
     }
 
-    /// The handshake, within `timeout`; the second: the client's certificate, verified, if it showed one.
-    /// Dropping it closes the connection.
+    /// Performs the TLS handshake within `timeout`. Returns the stream and the verified client certificate, if one was
+    /// presented.
+    ///
+    /// Dropping the future closes the connection.
     pub async fn accept<S>(
         &self,
         stream: S,
@@ -215,19 +210,19 @@ impl ServerTls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let server = self.shared.current().server.clone();
-        let mut server = server.ok_or_else(|| io::Error::other("the files of [tls] are bad"))?;
+        let mut server = server.ok_or_else(|| io::Error::other("no TLS certificate is loaded because the files in [tls] are invalid"))?;
         if !self.protocols.is_empty() {
             Arc::make_mut(&mut server).alpn_protocols = self.protocols.iter().map(|p| p.to_vec()).collect();
         }
         let stream = tokio::time::timeout(timeout, TlsAcceptor::from(server).accept(stream))
             .await
-            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake took too long"))??;
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out"))??;
         let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let leaf = leaf.map(|certificate| certificate.clone().into_owned());
         Ok((stream, leaf))
     }
 
-    /// For the status page.
+    /// Returns the certificate expiry times and the last reload error, for the status page.
     pub fn status(&self) -> TlsStatus {
         let now_s = self.shared.clock.unix_ms() / 1000;
         let current = self.shared.current();
@@ -241,7 +236,8 @@ impl ServerTls {
     }
 }
 
-/// Reads the files of `[tls]` and says what a start with them would not: what has expired.
+/// Validates the files named in `[tls]`. Returns a warning for each certificate that has expired or is not valid yet,
+/// which would not prevent startup.
 pub fn check(config: impl Into<Tls>, clock: &Clock) -> Result<Vec<String>, ServerTlsError> {
     Ok(read(&config.into())?.troubles(clock))
 }
@@ -268,7 +264,7 @@ struct Watcher {
     shared: Arc<Shared>,
     files: Watched,
     gauges: Gauges,
-    /// The most urgent warning that was given.
+    /// The highest expiry warning level logged so far.
     said: usize,
 }
 
@@ -283,7 +279,7 @@ impl Watcher {
         if urgency > self.said {
             for expiry in current.expiries.iter().filter(|expiry| expiry.urgency(now_s) > self.said) {
                 let (file, days) = (expiry.file.display(), expiry.days_left(now_s));
-                tracing::warn!(%file, days_left = days, "a certificate ends soon, or has ended; put a new one in its place");
+                tracing::warn!(%file, days_left = days, "a TLS certificate expires soon or has expired; replace it");
             }
         }
         self.said = urgency;
@@ -292,7 +288,7 @@ impl Watcher {
     fn load(&mut self) {
         let read = read(&self.shared.config).map_err(|e| e.to_string()).and_then(|new| {
             let current = self.shared.current();
-            // What has ended is no better than what is in force, if that has not.
+            // Do not replace a valid certificate with one that has expired or is not valid yet.
             match (new.troubles(&self.shared.clock), current.troubles(&self.shared.clock)) {
                 (bad, old) if !bad.is_empty() && old.is_empty() && current.server.is_some() => Err(bad.join("; ")),
                 _ => Ok(new),
@@ -306,11 +302,11 @@ impl Watcher {
                 certificates::show(&self.gauges.expiry, &new.expiries);
                 *trouble = None;
                 *self.shared.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
-                tracing::info!("TLS: the certificate was read; new connections use it");
+                tracing::info!("loaded the TLS certificate; new connections use it");
             }
             Err(reason) => {
                 if is_news {
-                    tracing::error!(reason, "TLS: the changed files are not in force; the certificate stays as it was");
+                    tracing::error!(reason, "cannot load the changed TLS files; keeping the previous certificate");
                 }
                 *trouble = Some(reason);
             }
@@ -331,10 +327,10 @@ impl Gauges {
         metrics.register(|r| {
             r.register(
                 "tls_certificate_expiry_timestamp_seconds",
-                "When the first certificate of the file ends, since 1970",
+                "Unix time at which the first certificate in the file expires",
                 g.expiry,
             );
-            r.register("tls_files_bad", "1 while changed files are not in force because something is wrong", g.bad);
+            r.register("tls_files_bad", "1 while the changed TLS files are invalid and therefore not in use", g.bad);
         });
         new
     }
@@ -349,7 +345,7 @@ fn read(config: &Tls) -> Result<Current, ServerTlsError> {
         key: "tls.key_file",
         path: key_file.clone(),
         reason: format!(
-            "holds no private key that is taken: {e}; write an unencrypted PEM block (PKCS#8, PKCS#1 or SEC1)"
+            "the file contains no usable private key: {e}; provide an unencrypted PEM block (PKCS#8, PKCS#1 or SEC1)"
         ),
     })?;
     let mut expiries: Vec<Expiry> = Expiry::of(certificate_file, &chain).into_iter().collect();
@@ -370,7 +366,7 @@ fn read(config: &Tls) -> Result<Current, ServerTlsError> {
             }
             other => setup(other),
         })?;
-    // Sessions are resumed by tickets that the clients keep, so that ten thousand of them cost no memory here.
+    // Use stateless session tickets, so that resumption for ten thousand clients needs no server memory.
     server.ticketer = ring::Ticketer::new().map_err(setup)?;
     Ok(Current { server: Some(Arc::new(server)), expiries })
 }
@@ -378,9 +374,9 @@ fn read(config: &Tls) -> Result<Current, ServerTlsError> {
 fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerTlsError> {
     let failed = |reason: String| ServerTlsError::File { key: "tls.certificate_file", path: path.to_owned(), reason };
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    let chain: Vec<CertificateDer<'static>> = read.map_err(|e| failed(format!("cannot be read: {e}")))?;
+    let chain: Vec<CertificateDer<'static>> = read.map_err(|e| failed(format!("the file cannot be read: {e}")))?;
     if chain.is_empty() {
-        return Err(failed("has no certificate (a PEM block \"BEGIN CERTIFICATE\")".to_owned()));
+        return Err(failed("the file has no certificate (a PEM block \"BEGIN CERTIFICATE\")".to_owned()));
     }
     Ok(chain)
 }
@@ -438,7 +434,7 @@ mod tests {
         assert_eq!((status.error, status.certificates[0].expires_unix_s), (None, 2_208_988_800));
     }
 
-    /// For a clock that says 1970 every certificate begins later; here it is one of 2080.
+    /// With the clock at 1970, no certificate is valid yet. A certificate that starts in 2080 simulates this.
     #[tokio::test]
     async fn a_clock_that_is_behind_keeps_no_device_out() {
         let dir = tempfile::tempdir().unwrap();

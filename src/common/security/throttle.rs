@@ -1,18 +1,18 @@
-//! Who guesses waits: failed attempts per address, and a wait that doubles. [pure]
+//! Slows down password guessing with an exponential lockout per client address. [pure]
 //!
-//! IPv6 addresses are counted by their /64: that is what one host or one home gets, and it may use all of it.
+//! IPv6 addresses are grouped by /64 prefix, because a single host or home network controls an entire /64.
 
 use core::net::{IpAddr, Ipv6Addr};
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-/// Most addresses remembered. At some 100 bytes each that is 6 MB; whoever has more of them loses the oldest.
+/// Maximum number of tracked addresses, about 6 MB at 100 bytes each. Beyond that, the oldest entry is evicted.
 pub const ADDRESSES_MAX: usize = 65_536;
 
-/// First wait.
+/// Duration of the first lockout, which doubles with each further failure.
 const WAIT_MIN: Duration = Duration::from_secs(1);
 
-/// What is counted as one source.
+/// Returns the address under which a client is tracked: the IPv4 address, or the /64 prefix for IPv6.
 pub fn source(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => {
@@ -27,27 +27,28 @@ pub fn source(address: IpAddr) -> IpAddr {
 #[derive(Clone, Copy, Debug)]
 struct Record {
     failures: u32,
-    /// Whose name was given; `None`: different ones.
+    /// The identity that the failed logins claimed, or `None` if they claimed different ones.
     whose: Option<u64>,
     until: Duration,
-    /// When it was last changed, and a number that makes that unique.
+    /// Time of the last failure, plus a counter that makes the value unique as a sort key.
     age: (Duration, u64),
 }
 
-/// Failures by address. Time is counted from any fixed moment.
+/// Tracks failed logins per address. Times are durations since an arbitrary fixed instant.
 #[derive(Debug)]
 pub struct Throttle {
     after: u32,
     wait_max: Duration,
     capacity: usize,
     records: HashMap<IpAddr, Record>,
-    /// By age, oldest first.
+    /// The tracked addresses ordered by last failure, oldest first.
     order: BTreeMap<(Duration, u64), IpAddr>,
     next: u64,
 }
 
 impl Throttle {
-    /// After `after` failures an address waits a second, with each further one twice as long, at most `wait_max`.
+    /// Creates a throttle that locks an address out for one second after `after` failures. Each further failure doubles
+    /// the lockout, up to `wait_max`.
     pub fn new(after: u32, wait_max: Duration) -> Self {
         Self::bounded(after, wait_max, ADDRESSES_MAX)
     }
@@ -57,17 +58,17 @@ impl Throttle {
         Self { after: after.max(1), wait_max, capacity, records, order, next: 0 }
     }
 
-    /// How long `address` must still wait; `None`: it may try.
+    /// Returns the remaining lockout of `address`, or `None` if it may attempt a login.
     pub fn wait(&self, address: IpAddr, now: Duration) -> Option<Duration> {
         let left = self.records.get(&source(address))?.until.saturating_sub(now);
         (!left.is_zero()).then_some(left)
     }
 
-    /// Counts a failure to come in as `whose`, and says how long the address must wait now.
+    /// Records a failed login for the identity `whose` and returns the resulting lockout, if any.
     pub fn failed(&mut self, address: IpAddr, whose: u64, now: Duration) -> Option<Duration> {
         let source = source(address);
         let earlier = self.forget(source);
-        // Whoever was quiet for as long as the longest wait starts anew: a typing error of yesterday is forgotten.
+        // Reset the count after a quiet period as long as the longest lockout, so that old typos do not add up.
         let earlier = earlier.filter(|r| now.saturating_sub(r.until.max(r.age.0)) < self.wait_max);
         let failures = earlier.map_or(1, |r| r.failures.saturating_add(1));
         let wait = match failures.checked_sub(self.after) {
@@ -88,8 +89,9 @@ impl Throttle {
         self.wait(address, now)
     }
 
-    /// A success as `whose` forgives the failures before if all of them were of the same: who has one right password must
-    /// not be able to guess another's with it.
+    /// Clears the failures of `address` after a successful login, but only if all of them were for the same identity.
+    ///
+    /// Otherwise an attacker could use one valid password to reset the counter while guessing another.
     pub fn succeeded(&mut self, address: IpAddr, whose: u64) {
         let source = source(address);
         if self.records.get(&source).is_some_and(|record| record.whose == Some(whose)) {
@@ -97,7 +99,7 @@ impl Throttle {
         }
     }
 
-    /// Addresses that must wait or have failed.
+    /// Returns the number of addresses with recorded failures.
     pub fn addresses(&self) -> usize {
         self.records.len()
     }
@@ -115,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// Whose name is given where that does not matter.
+    /// Identity for tests in which the identity does not matter.
     const ME: u64 = 7;
 
     fn v4(n: u8) -> IpAddr {
@@ -188,7 +190,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2048))]
 
-        /// However it is called: bounded, in step with itself, and never more tries than the waits allow.
+        /// For any call sequence, the throttle stays bounded and consistent, and allows no more attempts than its
+        /// delays permit.
         #[test]
         fn guesses_are_few(
             steps in proptest::collection::vec((0_u8..4, 0_u64..4, any::<bool>(), 0_u64..3), 1..200),
@@ -196,7 +199,8 @@ mod tests {
             let (after, most) = (3, s(16));
             let mut t = Throttle::bounded(after, most, 3);
             let mut now = Duration::ZERO;
-            // Only the newest survive, so one address alone is watched against a model: (failures, until, last, names).
+            // Only the newest entries are kept, so each address is compared with its own model: (failures, until, last,
+            // names).
             type Model = (u32, Duration, Duration, Vec<u64>);
             let mut model: HashMap<u8, Model> = HashMap::new();
             for (who, pause, good, name) in steps {

@@ -1,4 +1,4 @@
-//! What a TLS client of ours trusts: the authorities in a file, and then nobody else, or the public ones.
+//! TLS client configuration. A client trusts either only the CA certificates in a given file, or the public roots.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,56 +10,47 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::patient::Patient;
 
-/// Why no TLS client can be set up.
+/// An error in setting up a TLS client.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The file cannot be read as PEM.
-    #[error("CA file {}: {reason}", path.display())]
+    #[error("cannot read the CA file {}: {reason}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What happened.
         reason: rustls_pki_types::pem::Error,
     },
-    /// A certificate in the file cannot be trusted.
-    #[error("CA file {}: certificate {number}: {reason}", path.display())]
+    #[error("certificate {number} in the CA file {} is invalid: {reason}", path.display())]
     Certificate {
-        /// The file.
         path: PathBuf,
-        /// Which one, from 1.
+        /// Position of the certificate in the file, starting at 1.
         number: usize,
-        /// What is wrong with it.
         reason: rustls::Error,
     },
-    /// The file is PEM and has no certificate.
     #[error("CA file {} has no certificate (a PEM block \"BEGIN CERTIFICATE\")", path.display())]
     Empty {
-        /// The file.
         path: PathBuf,
     },
-    /// Our own certificate or its key cannot be read as PEM.
-    #[error("{}: {reason}", path.display())]
+    /// The client certificate or its private key is not a readable PEM file.
+    #[error("cannot read the client certificate or key {}: {reason}", path.display())]
     Identity {
-        /// The file.
         path: PathBuf,
-        /// What happened.
         reason: rustls_pki_types::pem::Error,
     },
-    /// Nobody is trusted.
-    #[error("TLS: {0}")]
+    #[error("cannot build the TLS certificate verifier: {0}")]
     Trust(#[from] rustls::client::VerifierBuilderError),
-    /// Rustls refuses the set-up.
-    #[error("TLS: {0}")]
+    #[error("cannot set up TLS: {0}")]
     Setup(#[from] rustls::Error),
 }
 
-/// A client that trusts the authorities in `ca_file` and nobody else; without a file, the public ones.
-/// Reads the file: call it at each connect, so that a replaced file takes effect.
+/// Builds a client configuration that trusts only the CA certificates in `ca_file`, or the public roots if no file is
+/// given.
+///
+/// Call this for every connection attempt, so that a replaced file takes effect.
 pub fn client(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsError> {
     client_as(ca_file, None)
 }
 
-/// The same, showing a certificate: its file (with those between it and its authority) and its key's.
+/// Like [`client`], but with an optional client certificate, given as the paths of the certificate chain and the
+/// private key.
 pub fn client_as(ca_file: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>, TlsError> {
     let roots = match ca_file {
         Some(path) => private_roots(path)?.1,
@@ -69,7 +60,7 @@ pub fn client_as(ca_file: Option<&Path>, identity: Option<(&Path, &Path)>) -> Re
     let verifier = Patient::new(roots, provider.clone())?;
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
-        .dangerous() // rustls says so of every verifier that is not its own; this one is, but for the time
+        .dangerous() // required for any custom verifier; this one only adjusts the time
         .with_custom_certificate_verifier(Arc::new(verifier));
     let Some((certificate, key)) = identity else { return Ok(Arc::new(config.with_no_client_auth())) };
     let failed = |path: &Path, reason| TlsError::Identity { path: path.to_owned(), reason };
@@ -79,22 +70,22 @@ pub fn client_as(ca_file: Option<&Path>, identity: Option<(&Path, &Path)>) -> Re
     Ok(Arc::new(config.with_client_auth_cert(chain, private)?))
 }
 
-/// The same for ureq, which makes its own client.
+/// Like [`client`], but returns a configuration for ureq, which builds its own rustls client.
 pub fn web(ca_file: Option<&Path>) -> Result<TlsConfig, TlsError> {
     let roots = match ca_file {
         None => RootCerts::WebPki,
-        // It would leave out those that it cannot read.
+        // Validate the certificates here, because ureq silently skips those it cannot parse.
         Some(path) => {
             let all = authorities(path)?;
             all.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>().into()
         }
     };
-    // Without a provider it panics at the first https request.
+    // Without a crypto provider, ureq panics on the first HTTPS request.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     Ok(TlsConfig::builder().root_certs(roots).unversioned_rustls_crypto_provider(provider).build())
 }
 
-/// The authorities in `ca_file`, each of them one that rustls can trust. At least one.
+/// Reads the CA certificates in `ca_file`. Fails if there are none or if rustls rejects one of them.
 pub fn authorities(ca_file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     private_roots(ca_file).map(|(certificates, _)| certificates)
 }

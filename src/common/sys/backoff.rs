@@ -1,43 +1,42 @@
-//! How long to wait before the next attempt: doubling, capped, jittered; or never growing. [pure]
+//! Retry delays: capped exponential backoff with jitter, and purely random delays. [pure]
 
 use std::time::Duration;
 
 const FIRST_MS: u64 = 200;
 
-/// The longest wait: a broker that comes back is found within this.
+/// Maximum retry delay, which bounds how long it takes to notice that a broker is back.
 const LONGEST_MS: u64 = 10_000;
 
-/// Counts attempts.
+/// Exponential backoff based on the number of consecutive failures.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backoff {
     failures: u32,
 }
 
 impl Backoff {
-    /// The wait after one more failure; `random` decides where between half and the whole of it.
+    /// Records a failure and returns the retry delay. `random` picks a point between 50% and 100% of the nominal delay.
     pub fn after_failure(&mut self, random: u64) -> Duration {
         let whole = FIRST_MS.saturating_mul(1 << self.failures.min(20)).min(LONGEST_MS);
         self.failures = self.failures.saturating_add(1);
         Duration::from_millis(whole / 2 + random % (whole / 2 + 1))
     }
 
-    /// It worked: start over.
+    /// Resets the delay to its initial value after a success.
     pub fn reset(&mut self) {
         self.failures = 0;
     }
 }
 
-/// Waits of random length, so that a thousand gateways do not come back in the same moment.
+/// Generates random delays, so that a thousand gateways do not reconnect at the same moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Jitter(u64);
 
 impl Jitter {
-    /// `seed` is random.
     pub fn new(seed: u64) -> Self {
         Self(seed | 1)
     }
 
-    /// 64 bits (xorshift: as random as waits need).
+    /// Returns 64 pseudo-random bits (xorshift, which is good enough for delays).
     pub fn bits(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -45,8 +44,9 @@ impl Jitter {
         self.0
     }
 
-    /// Between an eighth of `most` and `most`. It never grows: an attempt costs little, and what counts is
-    /// the time until the first byte after the link is back.
+    /// Returns a random delay between `most / 8` and `most`.
+    ///
+    /// The delay does not grow, because attempts are cheap and the goal is to resume quickly once the link is back.
     pub fn up_to(&mut self, most: Duration) -> Duration {
         let share = (self.bits() % 1024) as f64 / 1024.0;
         most.mul_f64(0.125 + 0.875 * share)

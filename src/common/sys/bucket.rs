@@ -1,22 +1,22 @@
-//! A token bucket. [pure]
+//! Token bucket rate limiter. [pure]
 //!
-//! A request for more tokens than the capacity waits until the bucket is full, and then takes it below zero. So large batches are
-//! possible, and the average rate still holds.
+//! A request for more tokens than the capacity waits until the bucket is full and then takes the level below zero. This
+//! allows large batches while preserving the average rate.
 
 use std::time::Duration;
 
-/// Parts of one token: with nanoseconds as the unit of time, every sum is exact.
+/// Fixed-point units per token. With time in nanoseconds, refills are exact in integer arithmetic.
 const PARTS: i128 = 1_000_000_000;
 
-/// One rate. Time is counted from any fixed moment.
+/// A token bucket rate limiter. Times are durations since an arbitrary fixed instant.
 #[derive(Clone, Copy, Debug)]
 pub struct Bucket {
-    /// Tokens a second; 0: no limit.
+    /// Refill rate in tokens per second; 0 means unlimited.
     rate: u64,
-    /// Capacity, including reserved tokens.
+    /// Capacity in tokens, including reserved tokens.
     burst: u64,
     reserved: u64,
-    /// In parts of a token; below zero: a debt.
+    /// Available tokens in units of 1/[`PARTS`]. Negative after an oversized request.
     level: i128,
     at: Duration,
 }
@@ -36,16 +36,16 @@ impl Bucket {
         i128::from(self.burst.saturating_sub(self.reserved)) * PARTS
     }
 
-    /// Adds what has come since the last time.
+    /// Adds the tokens accrued since the last refill.
     pub fn refill(&mut self, now: Duration) {
-        // A clock that stands or goes back gives nothing and takes nothing.
+        // If time stands still or goes backward, the level stays unchanged.
         let gone = now.saturating_sub(self.at).as_nanos();
         let gained = i128::try_from(gone).unwrap_or(i128::MAX).saturating_mul(i128::from(self.rate));
         self.level = self.level.saturating_add(gained).min(self.level_max());
         self.at = self.at.max(now);
     }
 
-    /// How long until `tokens` may be taken; zero: now. Call after `refill`.
+    /// Returns the time until `tokens` can be taken, or zero if they are available. Call [`Self::refill`] first.
     pub fn wait(&self, tokens: u64) -> Duration {
         if self.rate == 0 {
             return Duration::ZERO;
@@ -55,14 +55,14 @@ impl Bucket {
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Takes `tokens`, whether they are there or not.
+    /// Takes `tokens` unconditionally, even if the level becomes negative.
     pub fn take(&mut self, tokens: u64) {
         if self.rate > 0 {
             self.level -= i128::from(tokens) * PARTS;
         }
     }
 
-    /// Reserves `tokens` for a message whose size is not known yet. [`Self::settle`] ends the reservation.
+    /// Reserves `tokens` for a message whose size is not known yet. [`Self::finish_reservation`] ends the reservation.
     pub fn reserve(&mut self, tokens: u64) {
         self.take(tokens);
         self.reserved += tokens;
@@ -78,17 +78,15 @@ impl Bucket {
         self.reserved
     }
 
-    /// Returns the capacity.
     pub fn burst(&self) -> u64 {
         self.burst
     }
 
-    /// Whether nothing is owed.
     pub fn is_full(&self) -> bool {
         self.level >= self.level_max()
     }
 
-    /// Tokens a second; 0: no limit.
+    /// Returns the refill rate in tokens per second; 0 means unlimited.
     pub fn rate(&self) -> u64 {
         self.rate
     }

@@ -1,6 +1,7 @@
-//! Wall-clock time as a value that is handed in, so that a test can set it.
-//! A gateway's clock may say 1970 after boot and jump later: nothing that decides about an
-//! event's delivery may depend on this clock; it only labels.
+//! Injectable wall clock, so that tests can control the time.
+//!
+//! A gateway's clock may read 1970 after boot and jump later. Use it only for timestamps: decisions about event
+//! delivery must never depend on it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -8,17 +9,17 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike as _, Timelike as _};
 
-/// 2026-01-01 in seconds since 1970: this program was written later, and a clock that shows less has not been set.
+/// Unix time of 2026-01-01. This program is newer, so a clock that shows an earlier time has not been set.
 pub const EARLIEST_S: u64 = 1_767_225_600;
 
-/// The date and the time of the day where the gateway stands.
+/// The date and time of day in the gateway's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Local {
-    /// Days, counted from any.
+    /// Running day number, only meaningful for comparing two days.
     pub day: i32,
-    /// Months, counted from any.
+    /// Running month number, only meaningful for comparing two months.
     pub month: i32,
-    /// Minute of the day.
+    /// Minutes since local midnight.
     pub minute: u16,
 }
 
@@ -33,19 +34,18 @@ enum Source {
 }
 
 impl Clock {
-    /// The machine's own clock.
     pub fn system() -> Self {
         Self(Source::System)
     }
 
-    /// A clock that stands at `unix_ms` until the returned handle is changed.
+    /// Creates a manual clock fixed at `unix_ms`. Tests change the time through the returned atomic.
     pub fn set_to(unix_ms: i64) -> (Self, Arc<AtomicI64>) {
         let hand = Arc::new(AtomicI64::new(unix_ms));
         (Self(Source::Set(hand.clone())), hand)
     }
 
-    /// Milliseconds since 1970-01-01T00:00:00Z; negative before it.
-    #[allow(clippy::disallowed_methods)] // the one place that asks the system
+    /// Returns the milliseconds since the Unix epoch, negative for earlier times.
+    #[allow(clippy::disallowed_methods)] // only this type may read the system clock
     pub fn unix_ms(&self) -> i64 {
         match &self.0 {
             Source::System => match SystemTime::now().duration_since(UNIX_EPOCH) {
@@ -56,7 +56,7 @@ impl Clock {
         }
     }
 
-    /// By the machine's time zone (`TZ`, /etc/localtime); `None` while the clock has not been set.
+    /// Returns the time in the machine's time zone (`TZ`, /etc/localtime), or `None` if the clock has not been set.
     pub fn local(&self) -> Option<Local> {
         let now = self.unix_ms();
         let time = DateTime::from_timestamp_millis(now)?.with_timezone(&chrono::Local);
@@ -67,8 +67,8 @@ impl Clock {
         })
     }
 
-    /// Nanoseconds since 1970-01-01T00:00:00Z, as far as the machine tells them; 0 before it.
-    #[allow(clippy::disallowed_methods)] // the same
+    /// Returns the nanoseconds since the Unix epoch at the system's resolution, or 0 for earlier times.
+    #[allow(clippy::disallowed_methods)] // only this type may read the system clock
     pub fn unix_ns(&self) -> u64 {
         match &self.0 {
             Source::System => {

@@ -2,17 +2,18 @@
 //!
 //! No holder can take everything, and the number of holders does not have to be known.
 
-/// The multiple. With `FairShare(3)` a single holder can have at most three quarters of the resource.
+/// The most that one holder may have, as a multiple of the free amount. `FairShare(3)` limits a single holder to three
+/// quarters of the resource.
 #[derive(Clone, Copy, Debug)]
 pub struct FairShare(pub u64);
 
 impl FairShare {
-    /// Returns whether one holder may have `held` while `left` are free.
+    /// Returns whether one holder may have `held` units while `left` units are free.
     pub const fn allows(self, held: u64, left: u64) -> bool {
         held <= left.saturating_mul(self.0)
     }
 
-    /// Returns how much must stay free so that one holder may have `held`.
+    /// Returns the amount that must remain free for one holder to be allowed `held` units.
     pub const fn least_left(self, held: u64) -> u64 {
         held.div_ceil(self.0)
     }

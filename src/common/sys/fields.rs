@@ -1,11 +1,10 @@
-//! Fields of binary records: little-endian numbers, and texts and bytes that follow their length. [pure]
+//! Reads and writes the fields of binary records: little-endian integers and length-prefixed strings and bytes. [pure]
 
-/// Reads fields from the front of a slice. Its methods return `None` if the slice is too short or holds no such field.
+/// Reads fields from the front of a slice. Each method returns `None` if the input is too short or invalid.
 #[derive(Clone, Copy, Debug)]
 pub struct FieldReader<'a>(pub &'a [u8]);
 
 impl<'a> FieldReader<'a> {
-    /// The next `length` bytes.
     pub fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
@@ -22,7 +21,7 @@ impl<'a> FieldReader<'a> {
         self.array().map(|[n]| n)
     }
 
-    /// One byte, 0 or 1.
+    /// Reads one byte that must be 0 or 1.
     pub fn bool(&mut self) -> Option<bool> {
         self.u8().filter(|n| *n < 2).map(|n| n == 1)
     }
@@ -39,20 +38,20 @@ impl<'a> FieldReader<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// A u16 length and that many bytes of UTF-8.
+    /// Reads a UTF-8 string with a `u16` length prefix.
     pub fn text(&mut self) -> Option<&'a str> {
         let length = self.u16()?;
         std::str::from_utf8(self.take(length.into())?).ok()
     }
 
-    /// A u32 length and that many bytes.
+    /// Reads a byte string with a `u32` length prefix.
     pub fn bytes(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(self.u32()?).ok()?;
         self.take(length)
     }
 }
 
-/// Appends fields to a buffer.
+/// Appends little-endian and length-prefixed fields to a buffer.
 #[derive(Clone, Debug, Default)]
 pub struct FieldWriter(pub Vec<u8>);
 
@@ -65,14 +64,14 @@ impl FieldWriter {
         self.0.extend_from_slice(&n.to_le_bytes());
     }
 
-    /// Writes a u16 length and the text. Callers keep texts below 64 KiB; a longer one would be cut off.
+    /// Writes `text` with a `u16` length prefix. Callers must keep it below 64 KiB, or it is truncated.
     pub fn text(&mut self, text: &str) {
         let length = u16::try_from(text.len()).unwrap_or(u16::MAX);
         self.0.extend_from_slice(&length.to_le_bytes());
         self.0.extend_from_slice(&text.as_bytes()[..usize::from(length)]);
     }
 
-    /// Writes a u32 length and the bytes, which must be fewer than 4 GiB.
+    /// Writes `bytes`, which must be shorter than 4 GiB, with a `u32` length prefix.
     pub fn bytes(&mut self, bytes: &[u8]) {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         self.0.extend_from_slice(&length.to_le_bytes());

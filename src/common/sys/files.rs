@@ -1,5 +1,4 @@
-//! Files as a gateway needs them: names that survive a power cut, replacement in one step,
-//! free space, and one owner per directory.
+//! File system helpers: crash-safe directory creation, atomic file replacement, free space and directory locks.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write};
@@ -7,34 +6,34 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Longest secret that is read from a file: web servers take headers of some 8 KiB.
+/// Maximum size of a secret read from a file, because web servers limit headers to about 8 KiB.
 const SECRET_BYTES_MAX: u64 = 8 << 10;
 
-/// The secret in a file, for a header of HTTP; else what is wrong with it.
+/// Reads a secret from a file and checks that it is usable as an HTTP header value.
 pub fn secret(path: &Path) -> Result<String, String> {
     let mut text = String::new();
     let file = File::open(path).map_err(|e| e.to_string())?;
     file.take(SECRET_BYTES_MAX + 1).read_to_string(&mut text).map_err(|e| e.to_string())?;
     if text.len() as u64 > SECRET_BYTES_MAX {
-        return Err("it has more than 8 KiB".to_owned());
+        return Err("the file has more than 8 KiB".to_owned());
     }
     let text = text.trim_end_matches(['\r', '\n']);
     let is_header = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
-    is_header.then(|| text.to_owned()).ok_or_else(|| "it must hold the secret alone, in ASCII".to_owned())
+    is_header.then(|| text.to_owned()).ok_or_else(|| "the file must hold the secret alone, in printable ASCII".to_owned())
 }
 
-/// Makes the names in `dir` durable (fsync of the directory).
+/// Syncs the directory `dir`, which makes created, renamed and removed entries durable.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Creates `dir` and its missing parents, and makes every new name durable.
+/// Creates `dir` and any missing parents, and syncs each new directory entry to disk.
 pub fn create_dir_durable(dir: &Path) -> io::Result<()> {
     create_with_mode(dir, 0o777)
 }
 
-/// Like [`create_dir_durable`], for the data of a service: a new `dir` is closed to everybody but its owner and group, as the
-/// installer makes it. One that is there keeps its mode.
+/// Like [`create_dir_durable`], but a new `dir` is accessible only to its owner and group, as the installer creates it.
+/// An existing directory keeps its mode.
 pub fn create_data_dir(dir: &Path) -> io::Result<()> {
     create_with_mode(dir, 0o750)
 }
@@ -53,8 +52,9 @@ fn create_with_mode(dir: &Path, mode: u32) -> io::Result<()> {
     sync_dir(&parent)
 }
 
-/// Writes `bytes` under `path` so that after a power cut either the old or the new content is there,
-/// never a mixture: temporary file, fsync, rename, fsync of the directory.
+/// Atomically replaces the file at `path`, so that a power cut leaves either the old or the new content.
+///
+/// Writes a temporary file, syncs it, renames it and syncs the directory.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
@@ -67,7 +67,7 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_dir(&parent_of(path))
 }
 
-/// Makes a file of `bytes` bytes that are really taken from the disk, or none.
+/// Creates a file with `bytes` of disk space preallocated. The file is removed if the allocation fails.
 pub fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create(true).truncate(true).open(path)?;
     let allocated = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes);
@@ -78,13 +78,15 @@ pub fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the disk, or what this user may have of it, is full.
+/// Returns whether `error` means that the disk is full or the user's disk quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Like [`replace`], for what not everybody may read: a new file gets `mode` and belongs to whom its directory belongs to, an
-/// old one keeps what it has. At no time can anybody read more than in the end.
+/// Like [`replace`], but for files with restricted permissions. The content is never more widely readable than the
+/// final file.
+///
+/// A new file gets `mode` and the owner of its directory. An existing file keeps its mode and owner.
 pub fn replace_private(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
@@ -106,7 +108,7 @@ pub fn replace_private(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         file.write_all(bytes)?;
         let made = file.metadata()?;
         if (made.uid(), made.gid()) != (like.uid(), like.gid()) {
-            // Without the right to do so (not root) the file would change its owner: better not at all.
+            // Only root can change ownership. Fail instead of silently changing the owner of an existing file.
             let given = std::os::unix::fs::fchown(&file, Some(like.uid()), Some(like.gid()));
             given.or_else(|e| if path.exists() { Err(e) } else { Ok(()) })?;
         }
@@ -121,43 +123,48 @@ pub fn replace_private(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     sync_dir(&parent_of(path))
 }
 
-/// Gives a new file to whom its directory belongs to. Only root can; from others it is not taken away.
+/// Changes the owner of a new file to the owner of its directory. Has no effect unless the process runs as root.
 pub fn give_to_owner_of_dir(file: &File, path: &Path) -> io::Result<()> {
     let dir = fs::metadata(parent_of(path))?;
     let _ = std::os::unix::fs::fchown(file, Some(dir.uid()), Some(dir.gid()));
     Ok(())
 }
 
-/// Waits until nobody else holds the lock of the directory, and holds it until the result is dropped. It binds only those
-/// that ask for it too. (flock(2) takes directories; [`fs::File::lock`] is that on Linux.)
+/// Takes an exclusive advisory lock on `dir`, blocking until it is available. The lock is released when the returned
+/// file is dropped.
+///
+/// On Linux, [`fs::File::lock`] uses flock(2), which works on directories.
 pub fn lock_dir(dir: &Path) -> io::Result<File> {
     let handle = File::open(dir)?;
     handle.lock()?;
     Ok(handle)
 }
 
-/// Bytes that an unprivileged process may still write on the file system of `path`.
+/// Returns the bytes available to an unprivileged process on the file system of `path`.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let s = rustix::fs::statvfs(path)?;
     Ok(s.f_bavail.saturating_mul(s.f_frsize))
 }
 
-/// Writes down all that the file system of `path` has in memory. Some free the space of what was removed only then (btrfs).
+/// Flushes the entire file system of `path` to disk. Some file systems (btrfs) only release the space of deleted files
+/// after a sync.
 pub fn sync_file_system(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(path)?)?)
 }
 
-/// The right to be the only process that uses a directory; ends when dropped, or with the process.
+/// An exclusive lock on a directory, released on drop or when the process exits.
 #[derive(Debug)]
 pub struct DirLock {
     _file: File,
 }
 
-/// A process that was just killed, or one that was forked and not yet replaced, may hold a lock for a moment.
+/// How long to retry a contended directory lock. A process that was just killed, or has forked but not yet called exec,
+/// can hold it briefly.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(400);
 
 impl DirLock {
-    /// As [`DirLock::take`], but waits for who may hold it for a moment only. Blocks.
+    /// Like [`DirLock::take`], but blocks and retries for up to [`LOCK_WAIT_MAX`] in case the lock is about to be
+    /// released.
     pub fn claim(dir: &Path) -> io::Result<Option<Self>> {
         let start = Instant::now();
         loop {
@@ -168,7 +175,7 @@ impl DirLock {
         }
     }
 
-    /// Takes the lock on `dir` by its file `lock`. `Ok(None)`: another process holds it.
+    /// Tries to lock `dir` through its `lock` file. Returns `Ok(None)` if another process holds the lock.
     pub fn take(dir: &Path) -> io::Result<Option<Self>> {
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join("lock"))?;
         match file.try_lock() {
@@ -179,17 +186,17 @@ impl DirLock {
     }
 }
 
-/// Who holds the [`DirLock`] of a directory.
+/// The process, if any, that holds the [`DirLock`] of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holder {
-    /// Nobody: no process uses it.
     Nobody,
-    /// A process; its number, where the system tells (not across containers).
+    /// A process holds the lock. Its PID is unknown if it runs in another container.
     Process(Option<u32>),
 }
 
 impl Holder {
-    /// Looks without taking the lock from anybody: who starts in this very moment waits for a moment only.
+    /// Finds out which process holds the lock on `dir`. The check takes a brief shared lock, so it only delays a
+    /// process that is just starting.
     pub fn of(dir: &Path) -> io::Result<Self> {
         let file = match File::open(dir.join("lock")) {
             Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -208,15 +215,15 @@ impl Holder {
     }
 }
 
-/// The process that holds a lock on the file with this inode, from lines such as
-/// `1: FLOCK  ADVISORY  WRITE 708 08:01:1176 0 EOF` (proc_locks(5)).
+/// Finds the PID that holds a lock on `inode` in `/proc/locks`, whose lines look like `1: FLOCK  ADVISORY  WRITE 708
+/// 08:01:1176 0 EOF` (proc_locks(5)).
 fn pid_in(locks: &str, inode: u64) -> Option<u32> {
     let mut found = locks.lines().filter_map(|line| {
         let mut words = line.split_whitespace().skip(1);
         let (kind, mode) = (words.next()?, words.nth(1)?);
         let (pid, file) = (words.next()?, words.next()?);
         let same = kind == "FLOCK" && mode == "WRITE" && file.rsplit(':').next()?.parse() == Ok(inode);
-        // 0: a process of another container.
+        // PID 0 stands for a process in another container.
         same.then(|| pid.parse().ok().filter(|pid| *pid > 0)).flatten()
     });
     found.next()

@@ -1,6 +1,6 @@
-//! Bytes as hexadecimal digits, in lower case. [pure]
+//! Lowercase hexadecimal encoding and decoding. [pure]
 
-/// `N` bytes as hexadecimal digits, in lower case as we write them.
+/// Decodes exactly `N` bytes from lowercase hexadecimal digits.
 pub fn parse_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let digit = |c: u8| match c {
         b'0'..=b'9' => Some(c - b'0'),
@@ -17,7 +17,7 @@ pub fn parse_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     Some(bytes)
 }
 
-/// Bytes as hexadecimal digits.
+/// Encodes `bytes` as lowercase hexadecimal digits.
 pub fn show_hex(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
     bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {

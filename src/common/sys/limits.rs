@@ -1,11 +1,11 @@
-//! What the system lets this process have.
+//! Reads and raises the process's open file limit.
 
 use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft limit of open files towards `wanted`, as far as the hard limit allows, and returns what it
-/// is then. Never lowers it.
+/// Raises the soft open file limit to `wanted`, or as far as the hard limit allows, and returns the new limit. Never
+/// lowers the limit.
 pub fn raise_open_files(wanted: u64) -> io::Result<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // None stands for "unlimited".
@@ -18,12 +18,12 @@ pub fn raise_open_files(wanted: u64) -> io::Result<u64> {
     Ok(target)
 }
 
-/// How many files a process may open at most (its hard limit): this one, or another by its number.
+/// Returns the hard open file limit of the process `pid`, or of the current process if `pid` is `None`.
 pub fn open_files_max(pid: Option<u32>) -> Option<u64> {
     let name = pid.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
     let limits = std::fs::read_to_string(format!("/proc/{name}/limits")).ok()?;
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
-    // Soft limit, hard limit, unit.
+    // The columns are soft limit, hard limit and unit.
     match line.split_whitespace().nth(1)? {
         "unlimited" => Some(u64::MAX),
         number => number.parse().ok(),

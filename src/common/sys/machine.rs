@@ -1,24 +1,24 @@
-//! What machine this is: name, memory, file systems, whether something keeps its clock right. Only reads.
+//! Read-only information about the host: name, memory, file system types and time synchronization.
 
 use std::io;
 use std::path::Path;
 
-/// Its name. The kernel's own answer: the same as uname(2) without a C call, and always there on Linux.
+/// Returns the host name. Reading it from `/proc` gives the same result as uname(2) without a C call, and always works
+/// on Linux.
 pub fn name() -> Option<String> {
     Some(std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned())
 }
 
-/// Memory, in bytes.
+/// The machine's total and available memory in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// All of it.
     pub total: u64,
-    /// What programs can still have.
+    /// Memory that programs can still allocate without swapping (`MemAvailable`).
     pub available: u64,
 }
 
 impl Memory {
-    /// This machine's; `None` where the system does not tell.
+    /// Reads `/proc/meminfo`. Returns `None` if it is unavailable.
     pub fn of_machine() -> Option<Self> {
         Self::read(&std::fs::read_to_string("/proc/meminfo").ok()?)
     }
@@ -32,13 +32,13 @@ impl Memory {
     }
 }
 
-/// Programs that keep a clock right, by the names that the kernel has of them (15 characters at most).
+/// Process names of time synchronization daemons, as the kernel reports them (truncated to 15 characters).
 const TIME_KEEPERS: [&str; 6] = ["chronyd", "ntpd", "systemd-timesyn", "ntpsec", "openntpd", "ptp4l"];
 
-/// What systemd-timesyncd leaves once it has set the clock.
+/// File that systemd-timesyncd creates once it has synchronized the clock.
 const SYNCHRONIZED: &str = "/run/systemd/timesync/synchronized";
 
-/// The program that keeps this machine's clock right, if one can be seen.
+/// Returns the name of the time synchronization daemon on this machine, if one is visible.
 pub fn time_keeper() -> Option<String> {
     if Path::new(SYNCHRONIZED).exists() {
         return Some("systemd-timesyncd".to_owned());
@@ -48,29 +48,29 @@ pub fn time_keeper() -> Option<String> {
     names.find(|name| TIME_KEEPERS.contains(&name.trim())).map(|name| name.trim().to_owned())
 }
 
-/// Whether this process is in a container, whose clock, memory and processes are the host's business.
+/// Returns whether this process runs in a container, where the host manages the clock and memory and other processes
+/// are hidden.
 pub fn is_container() -> bool {
     let marks = ["/.dockerenv", "/run/.containerenv"];
     marks.iter().any(|mark| Path::new(mark).exists()) || std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }
 
-/// What lies under a directory.
+/// The kind of storage behind a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {
-    /// Memory: empty after a restart.
+    /// A RAM-backed file system (tmpfs, ramfs), which is empty after a reboot.
     Memory,
-    /// The upper layer of a container: gone with it.
+    /// A container's writable overlay layer, which is deleted with the container.
     Layer,
-    /// Another machine's disk, behind a network.
+    /// A network file system such as NFS or SMB.
     Network,
-    /// A disk, as far as can be told.
+    /// Any other file system, assumed to be a local disk.
     Disk,
 }
 
 impl FileSystem {
-    /// Of the directory `path`.
     pub fn of(path: &Path) -> io::Result<Self> {
-        // linux/magic.h
+        // The magic numbers are from linux/magic.h.
         Ok(match rustix::fs::statfs(path)?.f_type as u32 {
             0x0102_1994 | 0x8584_58f6 => Self::Memory,
             0x794c_7630 => Self::Layer,
@@ -80,12 +80,13 @@ impl FileSystem {
     }
 }
 
-/// All that the disk under `path` has written since this machine started; `None` where the system does not tell.
+/// Returns the bytes written since boot to the block device that holds `path`, or `None` if the kernel does not report
+/// it.
 pub fn disk_written_bytes(path: &Path) -> Option<u64> {
     let disk = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(path).ok()?);
     let (major, minor) = (rustix::fs::major(disk), rustix::fs::minor(disk));
     let stat = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
-    // Sectors of 512 bytes, whatever the disk's own are (Documentation/block/stat.rst).
+    // The count is in 512-byte sectors, regardless of the device's sector size (Documentation/block/stat.rst).
     Some(stat.split_whitespace().nth(6)?.parse::<u64>().ok()? * 512)
 }
 

@@ -1,4 +1,5 @@
-//! The machine: clock, randomness, files, tasks and shutdown. Uses nothing else of ours.
+//! Operating system utilities: clock, randomness, files, tasks and shutdown. This module depends on no other Tidegate
+//! code.
 
 pub mod backoff;
 pub mod bucket;

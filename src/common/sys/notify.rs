@@ -1,5 +1,7 @@
-//! What the service manager is told: the protocol of sd_notify(3), without its library. Datagrams of `NAME=VALUE` lines go to
-//! the socket that the environment names; where it names none, nothing is said.
+//! Implements systemd's sd_notify(3) protocol without libsystemd.
+//!
+//! Datagrams with `NAME=VALUE` lines are sent to the socket in `NOTIFY_SOCKET`. If the variable is not set, all
+//! functions do nothing.
 
 use std::ffi::OsString;
 use std::os::linux::net::SocketAddrExt as _;
@@ -11,28 +13,28 @@ use std::{env, io, process};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// A manager that does not read holds nobody up for longer.
+/// Send timeout, so that a service manager that stops reading cannot block the caller.
 const SEND_MAX: Duration = Duration::from_secs(1);
 
-/// `systemctl status` shows one line; an error of a broker can be a page.
+/// Maximum length of the status text. `systemctl status` shows one line, but a broker error can fill a page.
 const STATUS_CHARS_MAX: usize = 300;
 
-/// One for the process, as its environment is.
+/// The process-wide connection to the service manager, opened on first use.
 static MANAGER: LazyLock<Option<Manager>> = LazyLock::new(|| {
     let name = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())?;
     Manager::at(&name)
         .inspect_err(
-            |error| tracing::warn!(?name, %error, "NOTIFY_SOCKET cannot be used: the service manager hears nothing"),
+            |error| tracing::warn!(?name, %error, "cannot connect to NOTIFY_SOCKET; the service manager will not receive notifications"),
         )
         .ok()
 });
 
-/// The socket of a service manager.
+/// Connection to the service manager's notification socket.
 #[derive(Debug)]
 struct Manager(UnixDatagram);
 
 impl Manager {
-    /// A path, or a name that begins with `@` and is in no file system.
+    /// Connects to a socket path, or to an abstract socket if `name` starts with `@`.
     fn at(name: &OsString) -> io::Result<Self> {
         let address = match name.as_bytes() {
             [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
@@ -46,7 +48,7 @@ impl Manager {
 
     fn tell(&self, words: &str) {
         if let Err(error) = self.0.send(words.as_bytes()) {
-            tracing::warn!(%error, words, "the service manager was not told");
+            tracing::warn!(%error, words, "cannot notify the service manager");
         }
     }
 }
@@ -57,49 +59,52 @@ fn tell(words: &str) {
     }
 }
 
-/// Somebody listens.
+/// Returns whether a service manager is listening for notifications.
 pub fn is_heard() -> bool {
     MANAGER.is_some()
 }
 
-/// The process does its work, for the first time or again after [`reloading`].
+/// Reports that startup, or a reload announced with [`reloading`], has finished.
 pub fn ready() {
     tell("READY=1");
 }
 
-/// The configuration is being read again. The time is what `Type=notify-reload` tells this reload from others by.
+/// Reports that the configuration is being reloaded. `Type=notify-reload` uses the timestamp to tell this reload from
+/// earlier ones.
 pub fn reloading() {
     tell(&format!("RELOADING=1\nMONOTONIC_USEC={}", monotonic_us()));
 }
 
-/// The process ends because it was asked to.
+/// Reports that the process is shutting down.
 pub fn stopping() {
     tell("STOPPING=1");
 }
 
-/// One line for people.
+/// Sets the status line that `systemctl status` shows.
 pub fn status(line: &str) {
     tell(&format!("STATUS={}", one_line(line)));
 }
 
-/// The process is not to be restarted; to be said more often than [`watchdog`] tells.
+/// Sends a watchdog keepalive. It must be sent more often than the [`watchdog`] timeout to prevent a restart.
 pub fn alive() {
     tell("WATCHDOG=1");
 }
 
-/// How long the manager waits for [`alive`] before it restarts the process; `None`: it does not wait for it.
+/// Returns how long the service manager waits for [`alive`] before it restarts the process, or `None` if the watchdog
+/// is disabled.
 pub fn watchdog() -> Option<Duration> {
     let of = |name| env::var(name).ok();
     watchdog_of(of("WATCHDOG_USEC"), of("WATCHDOG_PID"), process::id())
 }
 
 fn watchdog_of(micros: Option<String>, pid: Option<String>, own: u32) -> Option<Duration> {
-    // Both are inherited by children, for whom they are not meant.
+    // Child processes inherit both variables, so check that they are meant for this process.
     let ours = pid.is_none_or(|pid| pid.parse() == Ok(own));
     micros.filter(|_| ours)?.parse().ok().filter(|us| *us > 0).map(Duration::from_micros)
 }
 
-/// What others sent is part of some lines: none of it may become a word of ours to the manager.
+/// Replaces control characters and truncates the text, so that remote input in a status line cannot inject sd_notify
+/// commands.
 fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(STATUS_CHARS_MAX).collect()
 }

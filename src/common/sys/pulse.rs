@@ -1,8 +1,8 @@
-//! Work that must come to an end for the process to be of use, and why it does not.
+//! Detects stalled operations and distinguishes a deadlock from a hung disk.
 //!
-//! A deadlock ends with the process, so that a restart mends it. A disk that hangs does not: the process waits in the kernel, where
-//! nothing can end it, the next one could not have its ports or its directory, and until then nobody would be told what is
-//! wrong. So a restart is asked for only when no thread waits for the disk.
+//! A restart fixes a deadlock, but not a hung disk. In that case the process blocks in the kernel and cannot be killed,
+//! its successor cannot get the ports or the data directory, and nothing reports the problem in the meantime. A restart
+//! is therefore only requested if no thread is waiting for the disk.
 
 use std::collections::HashMap;
 use std::fs;
@@ -10,33 +10,35 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// A thread that has waited for the disk no more often than this since the last look, and waits for it again, has a disk that
-/// hangs or is very slow: with looks 5 s apart each wait took 50 ms and more. Cards that are well have thousands.
+/// A thread in disk wait at two consecutive checks, with at most this many context switches in between, indicates a
+/// hung or very slow disk.
+///
+/// With checks 5 s apart, each wait then took 50 ms or more. A healthy SD card causes thousands of switches.
 const SLOW_WAITS_MAX: u64 = 100;
 
-/// All work of the process, since the process is restarted as a whole.
+/// Registry of all watched work. It is global because the watchdog restarts the process as a whole.
 static ALL: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
 
-/// What times are counted from.
+/// Reference instant for the millisecond timestamps in this module.
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Work that is taken up again and again by one thread or task.
+/// A recurring operation of one thread or task that the watchdog monitors for stalls.
 #[derive(Debug)]
 pub struct Work(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     name: String,
-    /// When the piece that is under way was begun, in ms; 0: at rest.
+    /// Start time of the running operation in ms since [`ORIGIN`], or 0 if idle.
     since: AtomicU64,
 }
 
-/// A piece of work; it ends when this is dropped, also by a panic.
+/// Marks an operation as running until the guard is dropped, including by a panic.
 #[derive(Debug)]
 pub struct Piece<'a>(&'a AtomicU64);
 
 impl Work {
-    /// Work at rest.
+    /// Registers idle work under `name`, which appears in stall reports.
     pub fn new(name: impl Into<String>) -> Self {
         let work = Arc::new(Inner { name: name.into(), since: AtomicU64::new(0) });
         let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
@@ -45,7 +47,7 @@ impl Work {
         Self(work)
     }
 
-    /// A piece is taken up. There is one at a time.
+    /// Marks the start of an operation. Only one may run at a time.
     pub fn begin(&self) -> Piece<'_> {
         self.0.since.store(now_ms(), Ordering::Relaxed);
         Piece(&self.0.since)
@@ -62,7 +64,7 @@ fn now_ms() -> u64 {
     u64::try_from(ORIGIN.elapsed().as_millis()).unwrap_or(u64::MAX).saturating_add(1)
 }
 
-/// The piece that has been under way for longest.
+/// Returns the name and age of the longest-running operation, if any.
 pub fn oldest() -> Option<(String, Duration)> {
     let all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
     let begun = all.iter().filter_map(Weak::upgrade).map(|work| (work.since.load(Ordering::Relaxed), work));
@@ -70,49 +72,48 @@ pub fn oldest() -> Option<(String, Duration)> {
     Some((work.name.clone(), Duration::from_millis(now_ms().saturating_sub(since))))
 }
 
-/// How a process is.
+/// The result of a stall check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// Everything comes to its end.
+    /// No operation is stalled.
     Well,
-    /// This work waits for the disk, for so long.
+    /// The named operation has been running for the given time and is waiting for the disk.
     Disk(String, Duration),
-    /// This work does not end, for so long, and not for the disk's sake: only a restart helps.
+    /// The named operation has been running for the given time without waiting for the disk. Only a restart helps.
     Stuck(String, Duration),
 }
 
-/// Tells a disk that hangs from a process that does. To be asked regularly.
+/// Distinguishes a hung disk from a deadlocked process. [`Self::check`] must be called periodically.
 #[derive(Debug)]
 pub struct Judge {
-    /// Work that takes longer than this does not end by itself.
+    /// An operation that runs longer than this is considered stalled.
     patience: Duration,
     waits: Waits,
-    /// When a thread was last seen to wait for a disk that hangs or is slow.
+    /// The last time a thread was seen waiting for a hung or slow disk.
     disk: Option<Instant>,
 }
 
-/// Threads that wait in the kernel and cannot be interrupted, and how often each had waited before.
+/// Voluntary context switch counts, by thread ID, of the threads in uninterruptible sleep.
 type Waits = HashMap<u32, u64>;
 
 impl Judge {
-    /// Nothing was seen yet.
     pub fn new(patience: Duration) -> Self {
         Self { patience, waits: Waits::new(), disk: None }
     }
 
-    /// Looks at the process.
+    /// Checks the oldest running operation and the state of the process's threads.
     pub fn look(&mut self) -> Health {
         self.judge(oldest(), waits_for_disk, Instant::now())
     }
 
     fn judge(&mut self, oldest: Option<(String, Duration)>, waits: impl Fn() -> Waits, now: Instant) -> Health {
-        // A quarter: a few looks come before the judgement.
+        // Start sampling at a quarter of the timeout, so that several samples precede the verdict.
         let Some((name, age)) = oldest.filter(|(_, age)| *age >= self.patience / 4) else {
             self.waits.clear();
             return Health::Well;
         };
         let waits = waits();
-        // Other work may keep a disk busy that is well; that excuses nothing.
+        // A busy but healthy disk does not explain a stall.
         let slow = |before: u64, now: u64| now.saturating_sub(before) <= SLOW_WAITS_MAX;
         if waits.iter().any(|(thread, now)| self.waits.get(thread).is_some_and(|before| slow(*before, *now))) {
             self.disk = Some(now);
@@ -127,7 +128,8 @@ impl Judge {
     }
 }
 
-/// By the kernel's own account. Any thread counts: sled writes with others than those that wait for it.
+/// Returns the threads that `/proc` shows in disk wait. All threads count, because sled writes on other threads than
+/// those that wait for it.
 fn waits_for_disk() -> Waits {
     let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let wait = |thread: fs::DirEntry| {
@@ -137,7 +139,7 @@ fn waits_for_disk() -> Waits {
     threads.filter_map(wait).collect()
 }
 
-/// From a `/proc/…/status`: how often the thread has waited, if it waits for a disk now.
+/// Parses `/proc/…/status` and returns the thread's voluntary context switches if it is in disk wait (state `D`).
 fn wait_of(status: &str) -> Option<u64> {
     let value = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).map(str::trim);
     value("State:")?.starts_with('D').then(|| value("voluntary_ctxt_switches:")?.parse().ok())?
@@ -149,7 +151,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(30);
 
-    /// Looks every 5 s at work that does not end; `wait` is the number of the wait that the look finds, if any.
+    /// Checks stalled work every 5 s. `wait` returns the ID of the disk wait that each check finds, if any.
     fn course(wait: impl Fn(u64) -> Option<u64>) -> Vec<Health> {
         let (mut judge, start) = (Judge::new(PATIENCE), Instant::now());
         let look = |i: u64| {
@@ -170,7 +172,7 @@ mod tests {
     fn one_long_wait_is_the_disks_for_as_long_as_it_lasts() {
         let seen = course(|_| Some(1));
         assert!(seen[2..].iter().all(|health| matches!(health, Health::Disk(..))), "{seen:?}");
-        // It came back, and something else did not.
+        // The disk wait ends, but the work stays stuck on something else.
         let seen = course(|i| (i < 8).then_some(1));
         assert!(matches!(seen[7], Health::Disk(..)) && matches!(seen[19], Health::Stuck(..)), "{seen:?}");
     }
@@ -208,7 +210,7 @@ mod tests {
         assert_eq!(wait_of(&status("D (disk sleep)")), Some(41));
         assert_eq!(wait_of(&status("S (sleeping)")), None);
         assert_eq!(wait_of(""), None);
-        // This thread runs while it looks.
+        // The calling thread is running, so it is not waiting for the disk.
         let own: u32 =
             fs::read_link("/proc/thread-self").unwrap().file_name().unwrap().to_str().unwrap().parse().unwrap();
         assert!(!waits_for_disk().contains_key(&own));

@@ -1,10 +1,10 @@
-//! The wait between two attempts.
+//! Async sleep for [`Backoff`], kept separate so that the backoff module stays pure.
 
 use super::backoff::Backoff;
 use super::random;
 
 impl Backoff {
-    /// Waits after a failed attempt, longer after each one.
+    /// Sleeps for the next backoff delay after a failed attempt.
     pub async fn wait(&mut self) {
         tokio::time::sleep(self.after_failure(random::bits())).await;
     }

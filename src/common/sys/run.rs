@@ -1,4 +1,4 @@
-//! What every long-running process does: it has a runtime, listens for signals, and says how it ended.
+//! Lifecycle of a long-running process: the tokio runtime, signal handling and the exit result.
 
 use std::time::Duration;
 
@@ -8,73 +8,73 @@ use super::notify;
 use super::service::Service;
 use super::tasks::Tasks;
 
-/// How long the runtime may take to end after its work has, such as a thread that waits for the disk.
+/// How long runtime shutdown waits for leftover work, such as a thread blocked on the disk.
 const STOP_REST_MAX: Duration = Duration::from_secs(1);
 
-/// Exit code after a second signal: 128 + SIGINT, as shells say it.
+/// Exit code after a second stop signal: 128 + SIGINT, following the shell convention.
 const EXIT_ABRUPT: i32 = 130;
 
-/// Why a process ended, other than by being asked to.
+/// The reason a process exited without being asked to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum AppError {
-    /// It could not start as configured.
+    /// The process cannot start with this configuration.
     #[error("{0}")]
     Setup(String),
-    /// Something it needs was not there; a later start may work.
+    /// A required resource is unavailable. A later start may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// A part of it failed while it ran.
+    /// A task failed while the process was running.
     #[error("{0}")]
     Failed(String),
 }
 
-/// It could not start as configured.
 pub fn setup(e: impl std::fmt::Display) -> AppError {
     AppError::Setup(e.to_string())
 }
 
-/// A later start may work.
 pub fn unavailable(e: impl std::fmt::Display) -> AppError {
     AppError::Unavailable(e.to_string())
 }
 
-/// Runs `work` to its end. What a disk that hangs still holds then is left to it: a runtime that is simply
-/// dropped waits for that without end.
+/// Runs `work` to completion on a new tokio runtime.
+///
+/// Threads that are still blocked on a hung disk are then abandoned. Simply dropping the runtime would wait for them
+/// forever.
 pub fn run(work: impl Future<Output = Result<(), AppError>>) -> Result<(), AppError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(|e| AppError::Unavailable(format!("cannot start the threads of the process: {e}")))?;
+        .map_err(|e| AppError::Unavailable(format!("cannot start the async runtime: {e}")))?;
     let result = runtime.block_on(work);
     runtime.shutdown_timeout(STOP_REST_MAX);
     result
 }
 
-/// How a process ended whose tasks were stopped.
+/// Returns the process's exit result after its task groups have stopped. `in_time` says whether they stopped before the
+/// deadline.
 pub fn ended(groups: &[&Tasks], in_time: bool) -> Result<(), AppError> {
     if let Some(failure) = groups.iter().find_map(|g| g.failure()) {
         return Err(AppError::Failed(failure.to_string()));
     }
     if !in_time {
-        tracing::warn!("not everything ended in time; what was acknowledged is on disk");
+        tracing::warn!("some tasks did not stop in time; all acknowledged data is on disk");
     }
     tracing::info!("stopped");
     Ok(())
 }
 
-/// Listens for one kind of signal.
 pub fn listen(kind: SignalKind) -> Result<Signal, AppError> {
-    signal(kind).map_err(|e| AppError::Unavailable(format!("cannot listen for signals: {e}")))
+    signal(kind).map_err(|e| AppError::Unavailable(format!("cannot install the signal handler: {e}")))
 }
 
-/// SIGTERM and Ctrl-C. A second one ends the process at once: what was acknowledged is on disk anyway.
+/// Listens for SIGTERM and Ctrl-C. A second signal exits immediately, which is safe because acknowledged data is
+/// already on disk.
 pub struct Stop {
     terminate: Signal,
     interrupt: Signal,
 }
 
 impl Stop {
-    /// Begins to listen.
     pub fn listen() -> Result<Self, AppError> {
         Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
     }
@@ -86,18 +86,19 @@ impl Stop {
         }
     }
 
-    /// Waits for a signal, or until a task of one of `groups` has failed. Until then `service` tells how the process is.
+    /// Waits for a stop signal or for a task in `groups` to fail. `service` keeps reporting to the service manager
+    /// until then.
     pub async fn requested(mut self, groups: &[&Tasks], service: Service) {
         let failed = futures_util::future::select_all(groups.iter().map(|g| Box::pin(g.stopping().cancelled())));
         tokio::select! {
-            () = self.next() => tracing::info!("asked to stop"),
+            () = self.next() => tracing::info!("received a stop signal; shutting down"),
             _ = failed => {}
         }
         drop(service);
         notify::stopping();
         Tasks::new().spawn_contained("second signal", async move {
             self.next().await;
-            eprintln!("tidegate: asked twice; ending at once");
+            eprintln!("tidegate: received a second stop signal; exiting immediately");
             std::process::exit(EXIT_ABRUPT)
         });
     }

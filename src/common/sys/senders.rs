@@ -1,9 +1,9 @@
-//! State shared by all that one sender does: it exists as long as something uses it.
+//! Per-sender state that is shared by a sender's requests and freed when the last one ends.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// One of these for each sender, which all that it does shares.
+/// Weak map from sender name to the state that all of that sender's requests share.
 #[derive(Debug)]
 pub struct Senders<T>(Mutex<HashMap<Box<str>, Weak<T>>>);
 
@@ -14,7 +14,7 @@ impl<T> Default for Senders<T> {
 }
 
 impl<T> Senders<T> {
-    /// That of `sender`, made by `new` if there is none.
+    /// Returns the state of `sender`, creating it with `new` if none is in use.
     pub fn of(&self, sender: &str, new: impl FnOnce() -> T) -> Arc<T> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(own) = all.get(sender).and_then(Weak::upgrade) {
@@ -22,7 +22,7 @@ impl<T> Senders<T> {
         }
         if all.len() == all.capacity() {
             all.retain(|_, own| own.strong_count() > 0);
-            // Where most of them are in use, the next look is far away.
+            // Grow the map if most entries are live, so that cleanups stay rare.
             let used = all.len();
             all.reserve(used);
         }
@@ -31,19 +31,19 @@ impl<T> Senders<T> {
         own
     }
 
-    /// That of `sender`, if there is one.
+    /// Returns the state of `sender` if it is currently in use.
     pub fn get(&self, sender: &str) -> Option<Arc<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(sender).and_then(Weak::upgrade)
     }
 
-    /// Folds those in use, in no particular order.
+    /// Folds over the entries that are in use, in arbitrary order.
     pub fn fold<A>(&self, start: A, with: impl Fn(A, &str, &T) -> A) -> A {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let used = all.iter().filter_map(|(sender, own)| Some((sender, own.upgrade()?)));
         used.fold(start, |sum, (sender, own)| with(sum, sender, &own))
     }
 
-    /// How many are known, in use or not.
+    /// Returns the number of entries, including unused ones that have not been cleaned up yet.
     #[cfg(any(test, feature = "testing"))]
     pub fn count(&self) -> usize {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).len()

@@ -1,5 +1,5 @@
-//! What the service manager hears of a running process: that it does its work, one line for people, and whether a restart would
-//! help. Without a manager that listens nothing runs here.
+//! Reports readiness, a status line and watchdog keepalives to the service manager. Does nothing if no service manager
+//! is listening.
 
 use std::convert::Infallible;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -10,19 +10,21 @@ use super::notify;
 use super::pulse::{Health, Judge, Work};
 use super::tasks::{self, Tasks};
 
-/// How often it is looked without a watchdog: then only the line is at stake.
+/// Interval for updating the status line when the watchdog is disabled.
 const EVERY: Duration = Duration::from_secs(5);
 
-/// Looks within the watchdog's time. Work is given up after half of it, so that a few looks have told a disk from a deadlock.
+/// Number of stall checks per watchdog timeout. Work counts as stalled after half the timeout, which leaves several
+/// checks to tell a hung disk from a deadlock.
 const LOOKS: u32 = 12;
 
-/// The manager is told until this is dropped.
+/// Keeps sending status updates and watchdog keepalives to the service manager until dropped.
 pub struct Service {
     _told: Option<Sender<Infallible>>,
 }
 
 impl Service {
-    /// The process does its work from here on. `line` says how; it is asked by a task of `tasks`.
+    /// Reports readiness to the service manager and starts the periodic updates. A task in `tasks` calls `line` for the
+    /// status text.
     pub fn ready(tasks: &Tasks, line: impl Fn() -> String + Send + 'static) -> Self {
         if !notify::is_heard() {
             return Self { _told: None };
@@ -32,11 +34,12 @@ impl Service {
         let shown = Shown(Arc::new(Mutex::new(line())));
         notify::status(&shown.get());
         notify::ready();
-        // A thread, because it judges the runtime as well: the task's turn is a piece of work like any other.
+        // A dedicated thread, so that a stalled runtime is detected too: each iteration of the task below is watched
+        // work.
         let (told, over) = channel();
         let (judge, line_now) = (watchdog.map(|within| Judge::new(within / 2)), shown.clone());
         if let Err(error) = tasks::thread("service", move || watch(judge, &line_now, every, &over)) {
-            tracing::error!(%error, "cannot start the thread that answers the service manager's watchdog");
+            tracing::error!(%error, "cannot start the thread that sends watchdog keepalives to the service manager");
         }
         let stopping = tasks.stopping().clone();
         tasks.spawn("service line", async move {
@@ -55,7 +58,7 @@ impl Service {
     }
 }
 
-/// The line as it is now.
+/// The current status line, shared between the async task and the watchdog thread.
 #[derive(Clone)]
 struct Shown(Arc<Mutex<String>>);
 
@@ -69,15 +72,15 @@ impl Shown {
     }
 }
 
-/// Tells the manager every so often, until the sender of `over` is gone.
+/// Periodically checks for stalls and notifies the service manager, until the sender of `over` is dropped.
 fn watch(mut judge: Option<Judge>, line: &Shown, every: Duration, over: &Receiver<Infallible>) {
     let (mut said, mut ill) = (line.get(), false);
     while let Err(RecvTimeoutError::Timeout) = over.recv_timeout(every) {
         let health = judge.as_mut().map_or(Health::Well, Judge::look);
         let line = match &health {
             Health::Well => line.get(),
-            Health::Disk(what, time) => format!("the disk does not answer: {what} has waited for {} s", time.as_secs()),
-            Health::Stuck(what, time) => format!("stuck: {what} has not ended for {} s", time.as_secs()),
+            Health::Disk(what, time) => format!("the disk is not responding: {what} has waited for {} s", time.as_secs()),
+            Health::Stuck(what, time) => format!("stuck: {what} has not finished after {} s", time.as_secs()),
         };
         if health != Health::Well && !ill {
             tracing::error!("{line}");

@@ -1,5 +1,7 @@
-//! The one place that spawns: tasks have names, panics become errors, a failed task stops the
-//! process in order, and the end is waited for, within a bound.
+//! Supervised task groups, the only place where tasks are spawned.
+//!
+//! Tasks have names and their panics become errors. A failed task triggers an orderly shutdown, which waits for the
+//! other tasks with a timeout.
 
 use std::any::Any;
 use std::future::Future;
@@ -14,17 +16,16 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-/// Why a task that should run as long as the process ended early.
+/// The failure of a task that was meant to run for the lifetime of the process.
 #[derive(Debug, thiserror::Error)]
 #[error("task {name} failed: {reason}")]
 pub struct TaskError {
-    /// The task's name, as given to [`Tasks::spawn`].
     pub name: &'static str,
     /// The error or panic message.
     pub reason: String,
 }
 
-/// A group of tasks that live and end together. Cheap to clone.
+/// A group of tasks that stop together. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Tasks(Arc<Inner>);
 
@@ -37,24 +38,24 @@ struct Inner {
 }
 
 impl Tasks {
-    /// An empty group.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A part of this group that can be stopped alone. It stops with the whole, and a failure of it is the whole's.
+    /// Creates a child group that can be stopped on its own. It also stops with its parent, and its failures propagate
+    /// to the parent.
     pub fn part(&self) -> Self {
         let stop = self.0.stop.child_token();
         Self(Arc::new(Inner { stop, whole: Some(self.clone()), ..Inner::default() }))
     }
 
-    /// Cancelled when the group is asked to stop, or when a task of it fails.
+    /// Returns the token that is canceled when the group is told to stop or one of its tasks fails.
     pub fn stopping(&self) -> &CancellationToken {
         &self.0.stop
     }
 
-    /// Runs `work` until it ends by itself; it should end soon after [`Tasks::stopping`].
-    /// An error or a panic of it stops the whole group.
+    /// Spawns a task whose error or panic stops the whole group. `work` should return soon after [`Tasks::stopping`] is
+    /// canceled.
     pub fn spawn<E: std::fmt::Display>(
         &self,
         name: &'static str,
@@ -63,22 +64,23 @@ impl Tasks {
         self.watch(name, async move { work.await.map_err(|e| e.to_string()) }.boxed());
     }
 
-    /// Apart, so that what watches a task is compiled once and not for each kind of work.
+    /// Spawns and supervises a boxed task. Not generic, so that it is compiled only once.
     #[allow(clippy::disallowed_methods)]
     fn watch(&self, name: &'static str, work: BoxFuture<'static, Result<(), String>>) {
         let group = self.clone();
         tokio::spawn(self.track(async move {
             match AssertUnwindSafe(work).catch_unwind().await {
-                Ok(Ok(())) => tracing::debug!(task = name, "ended"),
+                Ok(Ok(())) => tracing::debug!(task = name, "task finished"),
                 Ok(Err(e)) => group.fail(name, e),
                 Err(panic) => group.fail(name, panic_message(panic.as_ref())),
             }
         }));
     }
 
-    /// Runs `work` for one connection or request: a panic of it is logged and ends nothing else.
+    /// Spawns a task for one connection or request. A panic is logged and does not affect other tasks.
     pub fn spawn_contained(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        // Polled where it lies: a build without optimisation copies it from frame to frame otherwise, and large work ends at the stack's end.
+        // Box the future first: debug builds otherwise copy it between stack frames, and a large future overflows the
+        // stack.
         self.contain(name, work.boxed());
     }
 
@@ -86,12 +88,12 @@ impl Tasks {
     fn contain(&self, name: &'static str, work: BoxFuture<'static, ()>) {
         tokio::spawn(self.track(async move {
             if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
-                tracing::error!(task = name, reason = panic_message(panic.as_ref()), "panicked; only this one ends");
+                tracing::error!(task = name, reason = panic_message(panic.as_ref()), "task panicked; other tasks are not affected");
             }
         }));
     }
 
-    /// Who waits for the whole waits for its parts as well.
+    /// Registers `work` with this group and all its ancestors, so that stopping a parent also waits for its children.
     fn track(&self, work: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
         let mut tracked = self.0.tracker.track_future(work).boxed();
         let mut whole = self.0.whole.as_ref();
@@ -102,21 +104,21 @@ impl Tasks {
         tracked
     }
 
-    /// Asks all tasks to stop and waits for them, at most `bound`. `false`: some still ran then.
+    /// Tells all tasks to stop and waits up to `bound` for them. Returns `false` if some are still running.
     pub async fn stop(&self, bound: Duration) -> bool {
         self.0.stop.cancel();
         self.0.tracker.close();
         tokio::time::timeout(bound, self.0.tracker.wait()).await.is_ok()
     }
 
-    /// The first failure, if a task failed. Taken once.
+    /// Takes the first task failure, if any. Later calls return `None`.
     pub fn failure(&self) -> Option<TaskError> {
         self.0.failure.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     fn fail(&self, name: &'static str, reason: String) {
         if self.0.whole.is_none() {
-            tracing::error!(task = name, reason, "failed; stopping");
+            tracing::error!(task = name, reason, "task failed; shutting down");
         }
         self.0.stop.cancel();
         if let Some(whole) = &self.0.whole {
@@ -126,7 +128,7 @@ impl Tasks {
     }
 }
 
-/// Starts a named thread for blocking work. Its caller joins it; a panic of it is that join's error.
+/// Starts a named thread for blocking work. The caller must join it, and receives a panic as the join error.
 #[allow(clippy::disallowed_methods)]
 pub fn thread<T: Send + 'static>(
     name: &str,
@@ -135,7 +137,8 @@ pub fn thread<T: Send + 'static>(
     std::thread::Builder::new().name(name.to_owned()).spawn(work)
 }
 
-/// Starts work for a thread that waits for its answer later. It ends when that is dropped; a panic of it is the wait's error.
+/// Spawns `work` on `runtime` for a caller that awaits the result later. Dropping the handle aborts the task, and a
+/// panic is returned as a join error.
 pub fn answer<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
@@ -143,7 +146,7 @@ pub fn answer<T: Send + 'static>(
     AbortOnDropHandle::new(runtime.spawn(work))
 }
 
-/// The text of a panic's payload.
+/// Extracts the message from a panic payload.
 pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     panic
         .downcast_ref::<&str>()

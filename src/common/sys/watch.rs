@@ -1,7 +1,7 @@
-//! Files that may be replaced while the process runs: looked at every two seconds, and at SIGHUP.
+//! Detects changes to files at run time by polling every two seconds and on SIGHUP.
 //!
-//! Looking (one `stat` per file) works on every file system and through the renames and symbolic links that
-//! configuration managers use; inotify does not.
+//! Unlike inotify, polling with `stat` works on every file system and follows the renames and symbolic links that
+//! configuration management tools use.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,13 +11,14 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-/// How often files are looked at.
+/// Interval at which watched files are checked for changes.
 pub const EVERY: Duration = Duration::from_secs(2);
 
-/// Files that could not be used are read again after so many regular looks, half a minute.
+/// Number of polls (30 s in total) after which files that failed to load are retried even if unchanged.
 const LOOKS_BETWEEN: u32 = 15;
 
-/// What tells one state of a file from another: device, inode, length, and when its content and its owner or rights were changed last.
+/// File metadata that reveals a change: device, inode, length, mtime and ctime. The ctime covers changes of owner and
+/// permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp {
     device: u64,
@@ -38,14 +39,14 @@ fn stamp(path: &Path) -> Option<Stamp> {
     })
 }
 
-/// Some files, and how they were when they were last looked at.
+/// A set of files and their metadata at the last poll.
 #[derive(Debug)]
 pub struct Watched {
     files: Vec<(PathBuf, Option<Stamp>)>,
     trouble: Option<Trouble>,
 }
 
-/// Why files could not be used, and how often they were looked at since.
+/// The error from the last load and the number of polls since then.
 #[derive(Debug)]
 struct Trouble {
     reason: String,
@@ -53,12 +54,12 @@ struct Trouble {
 }
 
 impl Watched {
-    /// Remembers how the files are now. Call it before reading them, so that no change is missed.
+    /// Records the current state of the files. Call this before reading them, so that no change is missed.
     pub fn new(paths: impl IntoIterator<Item = PathBuf>) -> Self {
         Self { files: paths.into_iter().map(|path| (path.clone(), stamp(&path))).collect(), trouble: None }
     }
 
-    /// Whether any of them is another since the last look. A missing file is one of its states.
+    /// Returns whether any file was modified, created or deleted since the last call.
     pub fn changed(&mut self) -> bool {
         let mut changed = false;
         for (path, seen) in &mut self.files {
@@ -69,8 +70,10 @@ impl Watched {
         changed
     }
 
-    /// Whether it is time to read them. Also when nothing has changed: what kept them from being used may have passed by itself, as
-    /// a want of open files does, or the time before a certificate begins.
+    /// Returns whether the files should be read now: after a change, on SIGHUP, or to retry a failed load.
+    ///
+    /// A failure can clear without any change to the files, for example a shortage of file descriptors or a certificate
+    /// that was not valid yet.
     pub fn is_due(&mut self, look: Look) -> bool {
         if self.changed() || look == Look::Asked {
             self.trouble = None;
@@ -81,7 +84,8 @@ impl Watched {
         trouble.looks >= LOOKS_BETWEEN
     }
 
-    /// Notes after reading them why they cannot be used, if so. `true`: that is news.
+    /// Records the outcome of a load: the error, or `None` on success. Returns `true` if it differs from the previous
+    /// outcome.
     pub fn note(&mut self, reason: Option<&str>) -> bool {
         let is_news = self.trouble.as_ref().map(|trouble| &*trouble.reason) != reason;
         self.trouble = reason.map(|reason| Trouble { reason: reason.to_owned(), looks: 0 });
@@ -89,24 +93,24 @@ impl Watched {
     }
 }
 
-/// When to look.
+/// Timer that fires every [`POLL_INTERVAL`] and on SIGHUP.
 #[derive(Debug)]
 pub struct Looks {
     every: Interval,
     hang_up: Signal,
 }
 
-/// Why it is time to look.
+/// The reason that a [`ReloadTimer`] fired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Look {
-    /// The time has come: read what has changed.
+    /// The poll interval elapsed: reload only the files that changed.
     Regular,
-    /// SIGHUP: read everything again.
+    /// SIGHUP was received: reload all files.
     Asked,
 }
 
 impl Looks {
-    /// Starts; the first regular look is due one interval from now. From then on SIGHUP no longer ends the process.
+    /// Starts the timer, which first fires after one interval. From then on, SIGHUP no longer terminates the process.
     pub fn new() -> io::Result<Self> {
         let mut every = interval(EVERY);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -114,7 +118,7 @@ impl Looks {
         Ok(Self { every, hang_up: signal(SignalKind::hangup())? })
     }
 
-    /// Waits for the next look. Cancelling it loses none.
+    /// Waits for the next poll or SIGHUP. This method is cancel safe.
     pub async fn next(&mut self) -> Look {
         tokio::select! {
             Some(()) = self.hang_up.recv() => Look::Asked,
@@ -138,7 +142,7 @@ mod tests {
         assert!(!watched.changed());
         std::fs::write(&b, "new").unwrap();
         assert!(watched.changed() && !watched.changed());
-        // As configuration managers do it: same length, same time, another file.
+        // Replace the file as configuration managers do: same length and modification time, different inode.
         let other = dir.path().join("c");
         std::fs::write(&other, "2").unwrap();
         let time = std::fs::metadata(&a).unwrap().modified().unwrap();
@@ -149,14 +153,14 @@ mod tests {
         assert!(watched.changed() && !watched.changed());
     }
 
-    /// Root moves a new key into place, and gives it to the service afterwards.
+    /// Root may move a new key into place first and grant the service access afterward.
     #[test]
     fn a_change_of_rights_is_seen() {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
         std::fs::write(&key, "1").unwrap();
         let mut watched = Watched::new([key.clone()]);
-        std::thread::sleep(Duration::from_millis(50)); // a file's times are only as fine as the kernel's ticks
+        std::thread::sleep(Duration::from_millis(50)); // file timestamps have only kernel tick resolution
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
         assert!(watched.changed() && !watched.changed());
     }

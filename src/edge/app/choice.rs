@@ -1,4 +1,4 @@
-//! What an edge starts with: decided before anything else is started.
+//! Decides which configuration the edge starts with, before any other component starts.
 
 use std::sync::Arc;
 
@@ -25,89 +25,86 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, OwnFile};
 use tidegate_fleet::artefact::Digest;
 
-/// What the loop needs of the running gateway.
+/// The parts of the running gateway that the config agent uses.
 pub struct Kept<G> {
-    /// It.
     pub live: G,
-    /// What the loop is a part of.
+    /// The task group in which the config agent runs.
     pub tasks: Tasks,
-    /// The control link, which may outlive them: good-bye is said last.
+    /// The control link. It may outlive `tasks`, so that the final `Leaving` report can be sent.
     pub link: (Link, mpsc::Receiver<Heard>),
-    /// For the status page.
     pub status: Status,
-    /// For reports and expiry.
     pub clock: Clock,
-    /// Commands of devices.
     pub commands: Commands,
-    /// The models that score events.
     pub inference: Inference,
-    /// This gateway's own broker.
+    /// Publishes to the gateway's embedded MQTT broker.
     pub publisher: Arc<dyn Publisher>,
 }
 
-/// What an edge starts with.
+/// The configuration that the edge starts with, and the store for pushed documents.
 pub struct Choice {
-    /// What runs.
     pub begun: Begun,
-    /// `None`: started with --local, or it cannot be used now.
+    /// `None` with `--ignore-pushed`, or if the store could not be opened or read.
     pub store: Option<Arc<Store>>,
-    /// Started with --local.
+    /// Whether the edge was started with `--ignore-pushed`.
     pub local_only: bool,
-    /// When the time of the trial's machine began.
+    /// Zero point of the trial state machine's time.
     pub origin: Instant,
 }
 
-/// What follows when the files of pushed configuration cannot be used.
+/// Log message for the case that the store for pushed configuration is unusable.
 const ALONE: &str =
-    "the gateway's own file runs alone, and nothing pushed is taken until they can be used; that is tried every minute";
+    "running with the local configuration and ignoring pushed configuration until its files are usable (retried \
+     every minute)";
 
 impl Choice {
-    /// Takes up what is on disk.
+    /// Reads the stored trial state and chooses the startup configuration.
     pub fn make(source: &Source) -> Result<Self, AppError> {
         let own = &source.own;
         let (policy, origin) = (keeper::policy(own.alone()), Instant::now());
         if source.local_only {
             tracing::warn!(
-                "started with --local: the gateway's own file runs alone; what was pushed does not count, and nothing pushed is taken, until a start without it"
+                "started with --ignore-pushed; running with the local configuration, and ignoring stored and newly \
+                 pushed documents until the next start without this option"
             );
             return Ok(Self::alone(source, policy, origin));
         }
-        // A gateway with a full disk must start, or it could never deliver what fills it.
+        // A gateway with a full disk must still start, or it could never deliver the events that fill the disk.
         let store = match Store::open(&own.alone().node.data_dir) {
             Ok(store) => store,
             Err(e @ StoreError::InUse(_)) => return Err(AppError::Unavailable(e.to_string())),
             Err(error) => {
-                tracing::error!(%error, "{ALONE}");
+                tracing::error!(%error, "cannot open the store for pushed configuration; {ALONE}");
                 return Ok(Self::alone(source, policy, origin));
             }
         };
-        // Not bad files of [identity]: they keep out whom they name (`Gate::start`). The own file alone may let everybody in, or
-        // send events to another Pulsar.
+        // Invalid `[identity]` files do not prevent the start: they only lock out the devices they list
+        // (`Gate::start`). Falling back to the local configuration could admit every client, or send events to a
+        // different Pulsar cluster.
         let can_start = |config: &EdgeConfig| Uplink::check(&config.uplink).map_err(|e| e.to_string());
         match begin(own, &store, policy, can_start) {
             Ok(begun) => Ok(Self { begun, store: Some(Arc::new(store)), local_only: false, origin }),
             Err(error) => {
-                tracing::error!(%error, dir = %store.dir().display(), "it cannot be told what is to run; {ALONE}");
+                tracing::error!(%error, dir = %store.dir().display(), "cannot determine which configuration to run; {ALONE}");
                 Ok(Self::alone(source, policy, origin))
             }
         }
     }
 
-    /// The own file, and nothing that was or will be pushed.
+    /// Returns a plan that uses only the local configuration and has no store for pushed documents.
     fn alone(source: &Source, policy: Policy, origin: Instant) -> Self {
         let nothing = Found { record: Ok(None), slots: [None, None] };
         let (machine, _) = Machine::start(policy, &nothing, 0);
         Self { begun: Begun::local(machine, &source.own), store: None, local_only: source.local_only, origin }
     }
 
-    /// Where the events of what is started may go: where its assignment was found before.
+    /// Returns the addresses that may receive events at startup, based on where the assignment was found earlier.
     pub fn allowed(&self, own: &OwnFile) -> Allowed {
         let document = self.begun.machine.record().committed.place.digest().map(Digest::from_bytes);
         let found = self.store.as_ref().zip(document).map(|(store, document)| store.proven(document));
         proven::allowed(own.alone(), &self.begun.config, &found.unwrap_or_default())
     }
 
-    /// Starts the loop that keeps it, as a task of the way in.
+    /// Starts the model agent and the config agent in the ingest task group.
     pub fn keep<G: Gateway>(
         self,
         source: Source,
@@ -125,7 +122,8 @@ impl Choice {
         }
         let (trust, trusted) = watch::channel(Arc::new(inbox.trust().clone()));
         let (part, config, metrics) = (tasks.clone(), own.alone().clone(), metrics.clone());
-        // Also without anything pushed the models in use are proven and shown; with --local nothing is touched.
+        // Active models are verified and reported even if nothing was pushed. With `--ignore-pushed` they are verified
+        // but never changed.
         let models = when_possible(&tasks, move || match local_only {
             true => only_prove(&part, &config, trusted.borrow().clone(), &inference).map(|()| None),
             false => {
@@ -156,24 +154,22 @@ impl Choice {
         Ok(())
     }
 
-    /// Whom it believes, and what it took before.
     fn inbox(&self, own: &OwnFile) -> Result<Inbox, AppError> {
         let settled = self.begun.machine.record().settled;
         open_inbox(own.alone(), self.store.as_deref(), settled).map_err(|e| AppError::Setup(format!("downlink: {e}")))
     }
 
-    /// For the log.
     pub fn say(&self) {
         self.begun.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let record = self.begun.machine.record();
         let number = record.committed.number.to_string();
         match (self.begun.place, &record.candidate) {
             (Place::Slot { .. }, Some(candidate)) if candidate.config.place == self.begun.place => {
-                tracing::warn!(number = %candidate.config.number, "started with a pushed document that is on trial");
+                tracing::warn!(number = %candidate.config.number, "started with a pushed document that is still on trial");
             }
-            (Place::Slot { .. }, _) => tracing::info!(number, "started with a pushed document over the own file"),
+            (Place::Slot { .. }, _) => tracing::info!(number, "started with a pushed document applied on top of the local configuration"),
             (Place::Local, _) if record.committed.place != Place::Local => {
-                tracing::error!(number, "the committed document cannot be used: the gateway's own file runs alone");
+                tracing::error!(number, "the committed document is unusable; running with the local configuration only");
             }
             (Place::Local, _) => {}
         }

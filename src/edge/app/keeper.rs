@@ -1,5 +1,5 @@
-//! The loop that keeps pushed configuration: gives the trial's machine what happens, and does what it says with the
-//! running gateway. It also follows changes of the gateway's own file.
+//! The config agent: feeds inputs to the trial state machine and performs its actions on the running gateway. It also
+//! reloads the local configuration on SIGHUP.
 
 mod apply;
 pub mod doors;
@@ -39,55 +39,47 @@ use tidegate_fleet::artefact::{Digest, Trust};
 use tidegate_fleet::report::What;
 use tidegate_pulsar::wire::Address;
 
-/// Answers of background work that wait for the loop; there is never more than one of each kind under way.
+/// Capacity of the channel for results of background jobs. At most one job of each kind is in flight.
 const ANSWERS_MAX: usize = 32;
 
-/// Time to say good-bye to the cloud at an orderly stop.
+/// Time limit for sending the `Leaving` report to the cloud during a graceful shutdown.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 
-/// Versions of documents that are remembered, for the status page: two slots, what is on its way, and one more.
+/// Number of document versions remembered for the status page: two slots, one incoming document, and one spare.
 const VERSIONS_MAX: usize = 4;
 
-/// Reads the gateway's own file once more.
+/// Callback that reloads the local configuration from its file.
 pub type Reread = Box<dyn Fn() -> Result<OwnFile, ConfigErrors> + Send + Sync>;
 
-/// What the keeper is made of.
+/// Arguments of [`ConfigAgent::new`].
 pub struct Parts<G> {
-    /// The running gateway.
     pub live: G,
-    /// What the loop starts ends with these; the link may outlive them.
+    /// Task group for the agent's background tasks. The control link may outlive it.
     pub tasks: Tasks,
-    /// The gateway's own file.
     pub own: OwnFile,
-    /// Reads it once more.
     pub again: Reread,
-    /// What runs, and what follows from the record.
+    /// The startup configuration, with the trial's initial inputs and actions.
     pub begun: Begun,
-    /// The files; `None`: nothing pushed is looked at.
+    /// Files of pushed configuration. If `None`, pushed messages are not processed.
     pub store: Option<Arc<Store>>,
-    /// Started with --local: so it stays.
+    /// Whether the edge was started with `--ignore-pushed`. If so, the store is never opened.
     pub local_only: bool,
-    /// Whom it believes.
+    /// Verifies inbox messages against the trusted keys.
     pub inbox: Inbox,
-    /// Who else is told whom it believes.
+    /// Publishes keyring changes to the command receiver and the model agent.
     pub trust: watch::Sender<Arc<Trust>>,
-    /// The models, once they can be looked after; `None`: they are only proven.
+    /// Yields the model agent once it has started, or `None` if models are only verified.
     pub models: oneshot::Receiver<Option<Models>>,
-    /// The way to the cloud.
     pub link: Link,
-    /// For the status page.
     pub status: Status,
-    /// What is counted.
     pub meters: Meters,
-    /// For reports and expiry.
     pub clock: Clock,
-    /// Commands of devices.
     pub commands: crate::downlink::commands::Commands,
-    /// When the machine's time began.
+    /// Zero point of the trial state machine's time.
     pub origin: Instant,
 }
 
-/// See the module.
+/// Applies pushed configuration to the running gateway, then commits or reverts it.
 pub struct Keeper<G: Gateway> {
     live: G,
     tasks: Tasks,
@@ -96,31 +88,31 @@ pub struct Keeper<G: Gateway> {
     machine: trial::Machine,
     store: Option<Arc<Store>>,
     local_only: bool,
-    /// When it is looked again whether there can be files, and the wait before.
+    /// Time of the next attempt to open the store, and the delay that precedes it.
     reopen: Option<(Instant, Duration)>,
     inbox: Inbox,
     trust: watch::Sender<Arc<Trust>>,
     models: models::Kept,
     link: Link,
     settings: Option<link::Settings>,
-    /// Those of what runs at which the assignment was found.
+    /// Addresses of the running configuration at which the assignment was found.
     proven: Vec<Address>,
-    /// What runs has lost its link, which looks elsewhere.
+    /// Set while the control link is down and tries the Pulsar settings of another configuration.
     looking: Option<look::Looking>,
     status: Status,
     meters: Meters,
     clock: Clock,
     origin: Instant,
     running: Running<G>,
-    /// Events that were accepted in the last confirm time.
+    /// Samples of the accepted-event count, covering the last `downlink.trial_timeout`.
     before: doors::Before,
     connection: Connection,
-    /// The newest offer's document, until its slot is written.
+    /// The most recently offered document, held until it is written to its slot.
     offered: Option<(trial::Digest, Bytes)>,
     versions: VecDeque<(trial::Digest, u64)>,
-    /// The inbox message that could not be stored, how it came, and when it is looked at again.
+    /// An inbox message that could not be stored, with the time of the next attempt.
     unread: Option<(Instant, hear::Letter)>,
-    /// Decisions from this one on have not been logged.
+    /// Sequence number of the first trial decision that has not been logged yet.
     next_decision: u64,
     refused: Option<status::Refusal>,
     answers: mpsc::Sender<Input>,
@@ -129,37 +121,36 @@ pub struct Keeper<G: Gateway> {
     teller: tell::Teller,
 }
 
-/// What runs.
 struct Running<G: Gateway> {
     place: Place,
     generation: u64,
-    /// The assignment's number, if this is a trial.
+    /// The assignment number, if this configuration is on trial.
     trial: Option<Number>,
-    /// What receipts count from.
+    /// Baseline of receipt counts. Only later receipts count for this configuration.
     marks: Option<G::Marks>,
-    /// What devices had done when it was put on trial, if they must get in.
+    /// Device counters at the start of the trial. `None` if the device access check is skipped.
     visits: Option<doors::Visits>,
-    /// Ends what is asked of it: it runs no more.
+    /// Cancels probes and health checks when this configuration is replaced.
     over: CancellationToken,
-    /// Ends the last probe.
+    /// Cancels the most recent probe.
     probe_over: CancellationToken,
 }
 
-/// The control link as it was heard of last.
+/// Last known state of the control link.
 #[derive(Default)]
 struct Connection {
-    /// What it is called now.
+    /// The generation that the link currently reports in its events.
     generation: u64,
-    /// The settings in use came with this one.
+    /// The generation that introduced the current link settings.
     since: u64,
     up: bool,
-    /// Newest authentic assignment that was read over this connection.
+    /// Number of the newest authentic assignment read over this connection.
     seen: Number,
-    /// The machine knows that it is up.
+    /// Whether the trial state machine has been notified that the link is up.
     told: bool,
 }
 
-/// What the loop listens to.
+/// The channels that [`ConfigAgent::run`] receives from, and the trial's startup work.
 pub struct Ears {
     answers: mpsc::Receiver<Input>,
     unfit: mpsc::Receiver<Unfit>,
@@ -168,7 +159,6 @@ pub struct Ears {
 }
 
 impl<G: Gateway> Keeper<G> {
-    /// Starts what works in the background.
     pub fn new(parts: Parts<G>) -> (Self, Ears) {
         let Parts {
             live,
@@ -192,7 +182,7 @@ impl<G: Gateway> Keeper<G> {
         let jobs = work::start(&tasks, store.clone(), answers.clone());
         let trusted = trust.subscribe();
         let (unfit, unfits) = mpsc::channel(link::COMMANDS_MAX);
-        // The link hands over no more than these before they are taken: this never fills.
+        // The link has at most `COMMANDS_MAX` unacknowledged commands, so this channel never fills up.
         let (orders, ordered) = mpsc::channel(link::COMMANDS_MAX);
         let node = own.alone().node.id.clone();
         let taking = Orders { commands, node, clock: clock.clone(), trust: trusted, unfit };
@@ -240,7 +230,7 @@ impl<G: Gateway> Keeper<G> {
         (keeper, ears)
     }
 
-    /// Runs until the way in stops; then says good-bye.
+    /// Runs until ingest stops, then sends a `Leaving` report to the cloud.
     pub async fn run(
         mut self,
         mut hang_up: Signal,
@@ -251,7 +241,7 @@ impl<G: Gateway> Keeper<G> {
         let mut cluster = self.live.cluster();
         let (generation, actions, inputs) = ears.begun;
         let applied = match self.running.trial {
-            // The committed one was started.
+            // The gateway started with the committed configuration, so the candidate must still be applied.
             Some(_) => {
                 let applied = self.apply(generation, self.running.place).await;
                 self.mark_doors(true);
@@ -280,7 +270,7 @@ impl<G: Gateway> Keeper<G> {
                 Some(Unfit { bytes, reason, detail }) = ears.unfit.recv() => self.refuse(&bytes, reason, detail),
                 Some(sent) = ears.sent.recv() => self.sent(sent).await,
                 () = self.models.changed() => {
-                    self.lead_models(); // they may have come only now
+                    self.lead_models(); // the model agent may have just started
                     self.tell_models();
                 }
                 () = moved(&mut cluster) => self.follow_cluster().await,
@@ -309,7 +299,7 @@ impl<G: Gateway> Keeper<G> {
         Millis::try_from(self.origin.elapsed().as_millis()).unwrap_or(Millis::MAX)
     }
 
-    /// Gives the machine an input, and does what follows.
+    /// Passes an input to the trial state machine and performs the resulting actions.
     async fn feed(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
@@ -324,7 +314,8 @@ impl<G: Gateway> Keeper<G> {
         }
     }
 
-    /// What can be answered at once is.
+    /// Performs `actions` and returns the results that are available immediately. Other results arrive through the
+    /// input channel.
     async fn act(&mut self, actions: VecDeque<Action>) -> Vec<Input> {
         let mut answers = Vec::new();
         for action in actions {
@@ -349,7 +340,7 @@ impl<G: Gateway> Keeper<G> {
     }
 
     fn work(&self, job: work::Job, answers: &mut Vec<Input>) {
-        // The machine asks for one of each kind at a time: there is room.
+        // The state machine requests only one job of each kind at a time, so the queue has capacity.
         if let Err(e) = self.jobs.try_send(job) {
             answers.push(e.into_inner().failed("the gateway is stopping"));
         }
@@ -364,18 +355,18 @@ impl<G: Gateway> Keeper<G> {
             self.meters.decided(report.outcome.into(), reason);
             match &report.failure {
                 None if report.outcome == trial::Outcome::Committed => {
-                    tracing::info!(number, "the pushed configuration is committed");
+                    tracing::info!(number, "committed the pushed configuration");
                 }
                 failure => {
                     let why = failure.as_ref().map_or(String::new(), ToString::to_string);
-                    tracing::warn!(number, outcome, why, "a pushed configuration is not kept");
+                    tracing::warn!(number, outcome, why, "the pushed configuration was not committed");
                 }
             }
         }
         self.next_decision = record.next_report;
     }
 
-    /// For the status page and the metrics.
+    /// Updates the status page and the metrics.
     fn show(&self) {
         let record = self.machine.record();
         self.meters.committed.set(i64::try_from(record.committed.number.n).unwrap_or(i64::MAX));
@@ -398,7 +389,7 @@ impl<G: Gateway> Keeper<G> {
         self.versions.push_back((digest, version));
     }
 
-    /// Something pushed is refused: told once.
+    /// Reports a rejected message, unless the same message was already reported for this reason.
     fn refuse(&mut self, bytes: &[u8], reason: &'static str, detail: String) {
         if self.inbox.is_news(bytes, reason) {
             self.tell_refused(reason, detail);
@@ -406,7 +397,7 @@ impl<G: Gateway> Keeper<G> {
     }
 
     fn tell_refused(&mut self, reason: &'static str, detail: String) {
-        tracing::warn!(reason, detail, "what was pushed is refused");
+        tracing::warn!(reason, detail, "rejected a pushed message");
         self.meters.refused(reason);
         self.refused = Some(status::Refusal { reason: reason.to_owned(), detail: detail.clone() });
         let report = self.report(What::Refused { reason: reason.to_owned(), detail });
@@ -421,7 +412,7 @@ impl<G: Gateway> Running<G> {
     }
 }
 
-/// Events go to another cluster; never, where there is only one.
+/// Completes when events fail over to another cluster. Never completes if there is only one cluster.
 async fn moved(cluster: &mut Option<watch::Receiver<usize>>) {
     if let Some(cluster) = cluster
         && cluster.changed().await.is_ok()
@@ -431,22 +422,22 @@ async fn moved(cluster: &mut Option<watch::Receiver<usize>>) {
     std::future::pending().await
 }
 
-/// The number of the assignment that puts `place` on trial.
+/// Returns the assignment number if `place` is the candidate on trial.
 fn trial_of(machine: &trial::Machine, place: Place) -> Option<Number> {
     let candidate = machine.record().candidate.as_ref().map(|candidate| candidate.config);
     candidate.filter(|config| config.place == place).map(|config| config.number)
 }
 
-/// What the own file says about trials.
+/// Returns the trial policy that the local configuration specifies.
 pub fn policy(own: &EdgeConfig) -> Policy {
     let downlink = &own.downlink;
-    let confirm_ms = Millis::try_from(downlink.confirm.as_millis()).unwrap_or(Millis::MAX);
+    let confirm_ms = Millis::try_from(downlink.trial_timeout.as_millis()).unwrap_or(Millis::MAX);
     let away_ms = Millis::try_from(downlink.lost_after.as_millis()).unwrap_or(Millis::MAX);
-    // Whether devices get in is always asked; the operator's own check comes after it.
+    // `health` is always on, because device access is always checked. The operator's health command runs after that
+    // check.
     Policy { confirm_ms, health: true, away_ms, ..Policy::default() }
 }
 
-/// As it is told.
 fn sha256(digest: &trial::Digest) -> Digest {
     Digest::from_bytes(*digest)
 }

@@ -1,4 +1,4 @@
-//! A running gateway in one line, for the service manager.
+//! Builds the one-line gateway status that the service manager displays.
 
 use std::collections::BTreeMap;
 
@@ -7,31 +7,31 @@ use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_storage::outbox::{LaneStatus, Outbox};
 
-/// Tells the service manager of a gateway that takes events.
+/// Notifies the service manager that the gateway is ready, and keeps the status line up to date.
 pub fn service(tasks: &Tasks, outbox: Outbox, links: Links) -> Service {
     Service::ready(tasks, move || edge_line(&outbox.status(), &links.snapshot()))
 }
 
-/// A gateway in one line: whether it takes events, whether it is rid of them, and how many wait.
+/// Formats the status line: whether events are accepted, the size of the backlog, and the state of the uplink.
 fn edge_line(lanes: &[LaneStatus], links: &BTreeMap<String, LinkStatus>) -> String {
     let refusing = lanes.iter().find_map(|lane| Some((&lane.lane, lane.refusing.as_ref()?)));
     let taking =
-        refusing.map_or("takes events".to_owned(), |(lane, why)| format!("lane {lane} takes no events: {why}"));
+        refusing.map_or("accepting events".to_owned(), |(lane, why)| format!("lane {lane} is rejecting events: {why}"));
     let (events, bytes) = lanes.iter().fold((0, 0), |(n, b), lane| (n + lane.backlog_events, b + lane.backlog_bytes));
     let down = links.iter().find(|(_, link)| matches!(link.state, LinkState::Down | LinkState::Connecting));
     let link = match down {
-        Some((lane, LinkStatus { last_error: Some(error), .. })) => format!("link of lane {lane} down: {error}"),
-        Some((lane, _)) => format!("link of lane {lane} is being made"),
+        Some((lane, LinkStatus { last_error: Some(error), .. })) => format!("uplink of lane {lane} is down: {error}"),
+        Some((lane, _)) => format!("lane {lane} is connecting"),
         None if links.values().all(|link| link.state == LinkState::Off) => "no uplink is configured".to_owned(),
-        None => match links.iter().find_map(|(lane, link)| Some((lane, link.held.as_ref()?))) {
-            Some((lane, why)) => format!("lane {lane} is held back: {why}"),
+        None => match links.iter().find_map(|(lane, link)| Some((lane, link.paused_by.as_ref()?))) {
+            Some((lane, why)) => format!("lane {lane} is paused: {why}"),
             None => "link up".to_owned(),
         },
     };
     let waiting = match events {
-        0 => "nothing waits".to_owned(),
-        1 => format!("1 event waits ({} KiB)", bytes.div_ceil(1024)),
-        _ => format!("{events} events wait ({} KiB)", bytes.div_ceil(1024)),
+        0 => "no backlog".to_owned(),
+        1 => format!("1 event waiting ({} KiB)", bytes.div_ceil(1024)),
+        _ => format!("{events} events waiting ({} KiB)", bytes.div_ceil(1024)),
     };
     format!("{taking}; {waiting}; {link}")
 }
@@ -59,17 +59,17 @@ mod tests {
     #[test]
     fn a_gateways_line_says_what_waits_and_why() {
         let says = |lanes: &[LaneStatus], links, line: &str| assert_eq!(edge_line(lanes, &links), line);
-        says(&[lane(0, None)], BTreeMap::new(), "takes events; nothing waits; no uplink is configured");
-        says(&[lane(0, None)], link(LinkState::Up, Some("old")), "takes events; nothing waits; link up");
+        says(&[lane(0, None)], BTreeMap::new(), "accepting events; no backlog; no uplink is configured");
+        says(&[lane(0, None)], link(LinkState::Up, Some("old")), "accepting events; no backlog; link up");
         says(
             &[lane(50, None)],
             link(LinkState::Down, Some("connection refused")),
-            "takes events; 50 events wait (5 KiB); link of lane telemetry down: connection refused",
+            "accepting events; 50 events waiting (5 KiB); uplink of lane telemetry is down: connection refused",
         );
         says(
             &[lane(1000, Some("the disk is full"))],
             link(LinkState::Connecting, None),
-            "lane telemetry takes no events: the disk is full; 1000 events wait (98 KiB); link of lane telemetry is being made",
+            "lane telemetry is rejecting events: the disk is full; 1000 events waiting (98 KiB); lane telemetry is connecting",
         );
     }
 }

@@ -1,5 +1,5 @@
-//! A running edge whose configuration changes: what can take effect at once does, without a connection being dropped
-//! for it; what cannot is said.
+//! Reconfigures the running edge without dropping connections. Changes that need a restart are returned to the caller
+//! instead of being applied.
 
 mod gateway;
 #[cfg(test)]
@@ -23,31 +23,26 @@ use tidegate_config::edge::{Identity, Mqtt};
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_storage::outbox::{OpenError, Outbox};
 
-/// Why a configuration did not take effect; of what was in effect before a part may not be any more, and the next one is
-/// applied as a whole.
+/// Error from applying a configuration. The previous configuration may be partly replaced, so the next one is applied
+/// in full.
 #[derive(Debug, thiserror::Error)]
 pub enum NotApplied {
-    /// A new lane.
     #[error("{0}")]
     Lane(#[from] OpenError),
-    /// The lanes.
     #[error("{0}")]
     Router(#[from] RouterError),
-    /// `[uplink]`
     #[error("{0}")]
     Uplink(#[from] uplink::StartError),
-    /// `[identity]`
     #[error("{0}")]
     Identity(#[from] IdentityError),
-    /// `log.level`
     #[error("{0}")]
     Log(String),
-    /// A panic.
+    /// A blocking task panicked.
     #[error("{0}")]
     Failed(String),
 }
 
-/// The parts that follow the configuration, and the one in effect.
+/// The reconfigurable components of the edge, and the configuration in effect.
 pub struct Live {
     pub outbox: Outbox,
     pub router: Router,
@@ -60,29 +55,29 @@ pub struct Live {
     pub certificates: Shown,
     pub http: Settings,
     pub logs: Logs,
-    /// The way in.
+    /// Task group of ingest, which stops first at shutdown.
     pub tasks: Tasks,
-    /// The way up: it is stopped later.
+    /// Task group of the uplink, which stops after ingest.
     pub uplink_tasks: Tasks,
     pub config: EdgeConfig,
-    /// Where its events may go.
+    /// Addresses that events may be sent to.
     pub allowed: Allowed,
-    /// What is on trial, when a part of it waits: see [`Live::try_out`].
+    /// The full configuration on trial while parts of it are deferred; see [`RunningEdge::apply_provisionally`].
     pub on_trial: Option<EdgeConfig>,
-    /// Events that were appended as probes.
+    /// Number of probe events appended to the outbox.
     pub probes: Arc<AtomicU64>,
-    /// An attempt failed half-way: what is in effect is not `config` alone.
+    /// Whether the last change failed halfway, so that `config` does not fully describe what is in effect.
     pub unsure: bool,
 }
 
-/// What keeps `config` from being applied although it reads well. Looks at the files that it names.
+/// Checks that a valid `config` can also be applied on this machine. Reads the files that it refers to.
 pub fn check(config: &EdgeConfig) -> Result<(), String> {
     Uplink::check(&config.uplink).map_err(|e| e.to_string())?;
     Gate::check(&config.identity).map_err(|e| e.to_string())
 }
 
 impl Live {
-    /// Starts what runs by itself.
+    /// Starts the uplink, inference and the bridges.
     pub async fn start(&mut self) -> Result<(), NotApplied> {
         self.uplink.set(&self.uplink_tasks, &self.config, self.allowed.clone(), &self.outbox).await?;
         self.inference.set(&self.config).await;
@@ -92,10 +87,13 @@ impl Live {
         Ok(())
     }
 
-    /// Puts `new` on trial. Two parts of it wait, or an accepted event would be lost when it is undone: where events go and
-    /// what goes for want of room (lanes, mappings) until [`Live::keep`], because a lane may have no topic and a mapping may
-    /// keep from the cloud what is for it; and the way up until [`Live::deliver`], because another Pulsar may take events as
-    /// well as ours does. Of the two budgets the larger one counts.
+    /// Applies `new` for a trial, deferring the changes that could lose accepted events if the trial is reverted.
+    ///
+    /// - Routing and eviction settings (lanes, mappings) wait for [`RunningEdge::commit`]. A new lane may have no
+    ///   topic, and a mapping may withhold events from the cloud.
+    /// - The uplink waits for [`RunningEdge::switch_uplink`], because the wrong Pulsar cluster may accept events too.
+    ///
+    /// The larger of the old and the new disk budget applies.
     pub async fn try_out(&mut self, new: EdgeConfig) -> Result<Changes, NotApplied> {
         let changes = Changes::between(&self.config, &new);
         Uplink::check(&new.uplink)?;
@@ -114,7 +112,8 @@ impl Live {
         Ok(changes)
     }
 
-    /// The way up of what is on trial: the control link has found what assigned it, at these addresses.
+    /// Applies the uplink settings on trial, after the control link has found the assignment at the `allowed`
+    /// addresses.
     pub async fn deliver(&mut self, allowed: Allowed) -> Result<(), NotApplied> {
         let Some(new) = &self.on_trial else { return Ok(()) };
         self.unsure = true;
@@ -125,7 +124,7 @@ impl Live {
         Ok(())
     }
 
-    /// What was on trial is kept: the rest of it takes effect.
+    /// Applies the deferred parts of the configuration on trial.
     pub async fn keep(&mut self) -> Result<(), NotApplied> {
         match self.on_trial.take() {
             Some(new) => self.apply(new, self.allowed.clone()).await.map(drop),
@@ -133,25 +132,25 @@ impl Live {
         }
     }
 
-    /// What runs or is on trial, all of it.
+    /// Returns the configuration on trial, including its deferred parts, or else the one in effect.
     pub fn wanted(&self) -> &EdgeConfig {
         self.on_trial.as_ref().unwrap_or(&self.config)
     }
 
-    /// Events may go to these of the addresses in effect.
+    /// Restricts the uplink to the `allowed` addresses of the configuration in effect.
     pub async fn allow(&mut self, allowed: Allowed) -> Result<(), NotApplied> {
         self.allowed = allowed.clone();
         Ok(self.uplink.set(&self.uplink_tasks, &self.config, allowed, &self.outbox).await?)
     }
 
-    /// Puts `new` into effect, all that can be without a restart; events go to the `allowed` ones of its addresses.
+    /// Applies every change in `new` that needs no restart. Events are sent only to the `allowed` addresses.
     pub async fn apply(&mut self, new: EdgeConfig, allowed: Allowed) -> Result<Changes, NotApplied> {
         self.on_trial = None;
         let mut changes = Changes::between(&self.config, &new);
         if self.unsure {
             changes.all_at_once();
         }
-        // What can fail comes first, and leaves nothing behind but a lane that nothing goes to.
+        // Do the fallible steps first. If one fails, at most an unused lane is left behind.
         Uplink::check(&new.uplink)?;
         if changes.lanes {
             self.open_lanes(&new).await?;
@@ -187,25 +186,24 @@ impl Live {
         Ok(changes)
     }
 
-    /// Those that Pulsar and other brokers are shown.
+    /// Exports the expiry of the client certificates presented to Pulsar and to bridged brokers.
     fn show_certificates(&self) {
         let bridges = self.config.bridges.iter().map(|bridge| &bridge.certificate_file);
         let files = bridges.chain([&self.config.uplink.certificate_file]);
         self.certificates.set(files.flatten().cloned().collect());
     }
 
-    /// All of it, or nothing.
+    /// Applies the `[identity]` section atomically.
     async fn set_identity(&mut self, new: &EdgeConfig) -> Result<(), NotApplied> {
         let (gate, identity) = (self.gate.clone(), new.identity.clone());
         let set = tokio::task::spawn_blocking(move || gate.set(&identity)).await;
-        set.map_err(|e| NotApplied::Failed(format!("reading the files of [identity] failed: {e}")))??;
-        // What follows may fail: this has changed nevertheless.
+        set.map_err(|e| NotApplied::Failed(format!("cannot read the files of [identity]: {e}")))??;
+        // Record the change now, because it stays in effect even if a later step fails.
         let audit_bytes = self.config.identity.audit_bytes;
         self.config.identity = Identity { audit_bytes, ..new.identity.clone() };
         Ok(())
     }
 
-    /// `limits` and `budget`.
     fn set_limits(&self, changes: &Changes, new: &EdgeConfig) {
         let new = self.config.clone().with_changes_of(new.clone());
         if changes.limits {
@@ -222,6 +220,6 @@ impl Live {
     async fn open_lanes(&self, new: &EdgeConfig) -> Result<(), OpenError> {
         let (outbox, names) = (self.outbox.clone(), new.lanes.iter().map(|l| l.name.clone()).collect::<Vec<_>>());
         let opened = tokio::task::spawn_blocking(move || names.iter().try_for_each(|name| outbox.add(name)));
-        opened.await.unwrap_or_else(|e| Err(OpenError(format!("opening a lane failed: {e}"))))
+        opened.await.unwrap_or_else(|e| Err(OpenError(format!("cannot open a lane: {e}"))))
     }
 }

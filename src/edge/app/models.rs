@@ -1,5 +1,5 @@
-//! The loop that keeps assigned models: fetches them, puts them to use, goes back from what is not well, and knows after
-//! a kill where it was.
+//! The model agent: fetches and activates assigned models, and reverts unhealthy versions. Its progress is on disk, so
+//! it resumes after a crash.
 
 pub mod door;
 mod hooks;
@@ -38,33 +38,33 @@ use tidegate_fleet::artefact::{Mode, ModelAssigned, Trust};
 use tidegate_fleet::manifest::Name;
 use tidegate_fleet::report::{ModelPresent, Scores};
 
-/// The record, beside the models; no model has such a name.
+/// File that records the model assignments. It is in the models directory, under a name that no model can have.
 const RECORD: &str = "assigned.json";
 
-/// Orders that wait; each waits for its answer, or can be told again.
+/// Capacity of the request queue. Callers either wait for their response or can safely repeat the request.
 const ORDERS_MAX: usize = 16;
 
-/// A pack that is not what it should be is refused after so many attempts, a quarter of a minute: it may be on its way to this
-/// cluster.
+/// Number of attempts (about 15 s) before a missing or invalid pack is rejected. The pack may still be replicating to
+/// this cluster.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// Longest wait between two such attempts.
+/// Maximum delay between two attempts to fetch a pack.
 const ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(15);
 
-/// What this machine cannot do now is tried again after this: a full disk.
+/// Retry delay after a temporary local failure, such as a full disk.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// Bytes per second without a limit: more than any link has.
+/// Download rate in bytes per second that stands for "unlimited". It exceeds the speed of any link.
 const NO_LIMIT: u64 = 1 << 40;
 
-/// What others see of it.
+/// The model agent's state, as published to the config agent and the status page.
 #[derive(Clone, Debug, Default)]
 pub struct Shown {
-    /// What the cloud has not acknowledged.
+    /// Reports that the cloud has not acknowledged yet.
     pub reports: Vec<Told>,
-    /// What there is.
+    /// Status of each model that is on disk or being fetched.
     pub present: Vec<ModelPresent>,
-    /// Why an assigned one is not fetched yet, if something keeps it.
+    /// The reason why fetching an assigned model is delayed, if any.
     pub waits_for: Option<String>,
 }
 
@@ -74,7 +74,7 @@ enum Order {
     Rollback(Name, oneshot::Sender<Result<u64, String>>),
 }
 
-/// The loop, for others. Cheap to clone.
+/// Handle to the model agent. Cheap to clone.
 #[derive(Clone)]
 pub struct Models {
     orders: mpsc::Sender<Order>,
@@ -84,7 +84,7 @@ pub struct Models {
 }
 
 impl Models {
-    /// Takes up what is on disk, and starts the loop as one of `tasks`. Blocks on the disk.
+    /// Loads the model store and spawns the model agent in `tasks`. Blocks on disk I/O.
     pub fn start(
         tasks: &Tasks,
         config: &EdgeConfig,
@@ -130,18 +130,19 @@ impl Models {
         match door::open(&config.node.data_dir) {
             Ok(door) => {
                 let (orders, stopping) = (orders.clone(), stopping.clone());
-                tasks.spawn_contained("door of models", async move {
+                tasks.spawn_contained("model control socket", async move {
                     stopping.run_until_cancelled(door::keep(door, orders)).await;
                 });
             }
-            Err(reason) => tracing::warn!(%reason, "tidegate model rollback cannot reach this gateway while it runs"),
+            Err(reason) => tracing::warn!(%reason, "cannot open the model control socket; `tidegate model rollback` will not work while this gateway is \
+                 running"),
         }
-        // Events go on whatever becomes of it.
+        // A panic in the model agent must not stop event delivery.
         tasks.spawn_contained("models", keeper.run(found, ordered, progressed, stopping));
         Ok(Self { orders, link: Arc::new(link), shown, inference: scoring })
     }
 
-    /// Takes an assignment's models; returns when that is on disk. The error says why it is not.
+    /// Passes an assignment's models to the agent, and returns once the assignment is on disk.
     pub async fn assign(&self, number: Number, models: Vec<ModelAssigned>) -> Result<(), String> {
         let (answer, answered) = oneshot::channel();
         let stopped = || "the gateway is stopping".to_owned();
@@ -149,13 +150,13 @@ impl Models {
         answered.await.unwrap_or_else(|_| Err(stopped()))
     }
 
-    /// The cloud has this report.
+    /// Marks report `seq` as acknowledged by the cloud.
     pub fn acknowledged(&self, seq: u64) {
-        // If there is no room it is told again, and acknowledged again.
+        // If the queue is full, the report is sent and acknowledged again later.
         let _ = self.orders.try_send(Order::Acknowledged(seq));
     }
 
-    /// Where packs are read from now on.
+    /// Sets the Pulsar connection settings for fetching packs.
     pub fn set_link(&self, settings: Option<Settings>) {
         self.link.send_if_modified(|before| {
             let changed = *before != settings;
@@ -166,12 +167,12 @@ impl Models {
         });
     }
 
-    /// How the versions of a model that score events do.
+    /// Returns the scoring statistics of a model's versions, or `None` if the model is not used for inference.
     pub fn scores(&self, name: &Name) -> Option<Scores> {
         self.inference.scores(name.as_str())
     }
 
-    /// What others see of it, and when that changes.
+    /// Returns a receiver that tracks the agent's [`ModelSnapshot`].
     pub fn shown(&self) -> watch::Receiver<Shown> {
         self.shown.clone()
     }
@@ -184,7 +185,7 @@ struct Keeper {
     link: watch::Receiver<Option<Settings>>,
     shows: watch::Sender<Shown>,
     present: Vec<ModelPresent>,
-    /// Times of [`Turns`] are since this.
+    /// Zero point of the times passed to [`ModelScheduler`].
     origin: Instant,
     turns: Turns,
     under_way: Option<(Wanted, BoxFuture<'static, Ended>)>,
@@ -239,7 +240,7 @@ impl Keeper {
         }
     }
 
-    /// What is in use, but for what is being taken back: what is not proven is not run.
+    /// Returns the models to verify at startup. Versions being reverted are left unverified, so they never run.
     fn to_prove(&self) -> Vec<ModelPresent> {
         let mut present = self.present.clone();
         for model in &mut present {
@@ -253,13 +254,13 @@ impl Keeper {
         u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// When something may be begun, or is waited for, that is not now.
+    /// Returns the next time at which a delayed step becomes due.
     fn due(&self) -> Option<Instant> {
         let due_ms = self.turns.due_ms(&self.desired, self.now_ms())?;
         Some(self.origin + Duration::from_millis(due_ms))
     }
 
-    /// Begins what is to be done next.
+    /// Starts the next step, unless one is already in flight.
     fn begin(&mut self) {
         let now_ms = self.now_ms();
         if let Some((wanted, _)) = &self.under_way {
@@ -288,11 +289,11 @@ impl Keeper {
                 self.desired.assign(number, &models, |model| is_used(&present, model));
                 let stored = self.store(before).await;
                 self.end_shadows().await;
-                // A fetch that is wanted no more; a trial is ended first, and so it is still wanted.
+                // Cancel a fetch that is no longer needed. A trial always runs to its end first, so it stays desired.
                 let desired = self.desired.clone();
                 self.interrupt(|wanted| !desired.wants(wanted));
                 self.turns.hurry();
-                // Whoever asked may have gone.
+                // The caller may have stopped waiting.
                 let _ = answer.send(stored);
             }
             Order::Rollback(name, answer) => {
@@ -302,17 +303,18 @@ impl Keeper {
             Order::Acknowledged(seq) => {
                 let before = self.desired.clone();
                 self.desired.acknowledged(seq);
-                // If not, it is told again after a start.
+                // If the write fails, the report is sent again after a restart.
                 let _ = self.store(before).await;
             }
         }
     }
 
-    /// An operator on the gateway wants the version before. The cloud's newest assignment is done with then.
+    /// Rolls a model back to its previous version at the request of a local operator. The cloud's latest assignment
+    /// then counts as finished.
     async fn roll_back(&mut self, name: Name) -> Result<u64, String> {
         if let Some(wanted) = self.desired.on_trial(&name) {
             let version = wanted.assigned.version;
-            return Err(format!("version {version} of {name} is on trial; it goes back by itself if it is not well"));
+            return Err(format!("version {version} of model {name} is on trial; it is reverted automatically if it is unhealthy"));
         }
         let (of, trust) = (name.clone(), Arc::clone(&self.hands.trust.borrow()));
         let back = self.hands.store.with(move |store| {
@@ -320,17 +322,17 @@ impl Keeper {
             Ok((version, work::switched(store, &of, Some(version))))
         });
         let (version, switched) = back.await.map_err(|failed| failed.detail().to_owned())?;
-        tracing::warn!(%name, version, "an operator on this gateway went back to the version before");
+        tracing::warn!(%name, version, "a local operator rolled the model back to its previous version");
         self.tell(switched);
         let before = self.desired.clone();
         self.desired.left(&name);
         self.look().await;
-        // If not, a start finds it decided as well: nothing is done about it either.
+        // A failed write is harmless: after a restart the assignment also counts as decided, and no action follows.
         let _ = self.store(before).await;
         Ok(version)
     }
 
-    /// Something has come to its end: what follows is on disk before it is done.
+    /// Handles the outcome of a step. The next step is written to disk before it starts.
     async fn ended(&mut self, ended: Ended) {
         let Some((wanted, _)) = self.under_way.take() else { return };
         let (before, this) = (self.desired.clone(), wanted.version());
@@ -350,7 +352,7 @@ impl Keeper {
             }
             Ended::Not(Failed::Later { detail }) => return self.later(&this, detail, AGAIN),
             Ended::Not(Failed::GaveWay { detail }) => {
-                tracing::info!(name = %this.0, version = this.1, detail, "a model is fetched later: others wait");
+                tracing::info!(name = %this.0, version = this.1, detail, "postponed a model download because other models are waiting");
                 return;
             }
         }
@@ -365,7 +367,7 @@ impl Keeper {
         self.end_shadows().await;
     }
 
-    /// Where a version is in use already, and is assigned alone, nothing is to be done about it, but what ran beside it ends.
+    /// Stops the shadow version of each model whose assigned version is already active and that has no shadow assigned.
     async fn end_shadows(&mut self) {
         let assigned =
             |name: &Name| self.desired.wanted().iter().filter(move |w| w.assigned.name == *name).collect::<Vec<_>>();
@@ -380,19 +382,19 @@ impl Keeper {
         }
         let ends = move |store: &mut Store<Files>| ended.iter().try_for_each(|name| store.set_shadow(name, None));
         if let Err(reason) = self.hands.store.with(ends).await {
-            tracing::error!(?reason, "what runs beside a model, and is not assigned any more, cannot be ended");
+            tracing::error!(?reason, "cannot stop a shadow model version that is no longer assigned");
         }
         self.look().await;
     }
 
     fn later(&mut self, version: &Version, detail: String, wait: Duration) {
-        tracing::warn!(name = %version.0, version = version.1, detail, "an assigned model waits; trying again in {wait:?}");
+        tracing::warn!(name = %version.0, version = version.1, detail, "cannot process an assigned model yet; retrying in {wait:?}");
         self.hands.progress.send_modify(|progress| progress.waits_for = None);
         let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
         self.turns.wait(version, self.now_ms().saturating_add(wait_ms), detail);
     }
 
-    /// What is in use is not what it was: it is out of use, and fetched again.
+    /// Handles versions that were found damaged and deactivated: schedules a new download and notifies the hooks.
     async fn damaged(&mut self, damaged: Vec<(Name, u64)>) {
         if damaged.is_empty() {
             return;
@@ -407,20 +409,20 @@ impl Keeper {
             });
             match switched.await {
                 Ok(switched) => self.tell(switched),
-                Err(reason) => tracing::error!(?reason, "who uses a model cannot be told that it was damaged"),
+                Err(reason) => tracing::error!(?reason, "cannot notify the hooks of a damaged model"),
             }
         }
-        // If not, the next start finds it damaged again.
+        // If the write fails, the damage is detected again at the next start.
         let _ = self.store(before).await;
     }
 
-    /// Tells whoever uses a model, while other things go on.
+    /// Runs a model's hooks in the background.
     fn tell(&self, switched: hooks::Switched) {
         let hands = self.hands.clone();
-        self.tasks.spawn_contained("hook of a model", async move { hands.tell(&switched).await });
+        self.tasks.spawn_contained("model hook", async move { hands.tell(&switched).await });
     }
 
-    /// Writes what is desired; if that fails it is as before. The error says why.
+    /// Writes the desired state to disk. If the write fails, the state is reset to `before`.
     async fn store(&mut self, before: Desired) -> Result<(), String> {
         if self.desired == before {
             return Ok(());
@@ -435,22 +437,22 @@ impl Keeper {
                     self.meters.told(told);
                     let (name, version, outcome) = (&told.name, told.version, told.outcome.text());
                     match told.reason.is_empty() {
-                        true => tracing::info!(%name, version, outcome, "a model was decided"),
+                        true => tracing::info!(%name, version, outcome, "finished a model assignment"),
                         false => {
-                            tracing::warn!(%name, version, outcome, reason = told.reason, detail = told.detail, "a model is not used")
+                            tracing::warn!(%name, version, outcome, reason = told.reason, detail = told.detail, "an assigned model version was not activated")
                         }
                     }
                 }
             }
             Err(reason) => {
-                tracing::error!(reason, path = %self.record.display(), "what is to be done about models cannot be stored");
+                tracing::error!(reason, path = %self.record.display(), "cannot write the model assignments to disk");
                 self.desired = before;
             }
         }
         written
     }
 
-    /// Looks what there is.
+    /// Refreshes `present` from the model store.
     async fn look(&mut self) {
         let found = self.hands.store.with(|store| {
             let names = store.names()?;
@@ -464,7 +466,7 @@ impl Keeper {
         });
         match found.await {
             Ok(present) => self.present = present,
-            Err(reason) => tracing::error!(?reason, "the models on this disk cannot be looked at"),
+            Err(reason) => tracing::error!(?reason, "cannot list the models on disk"),
         }
     }
 
@@ -490,13 +492,13 @@ impl Keeper {
         self.shows.send_replace(Shown { reports, present, waits_for: progress.waits_for.or(waits_for) });
     }
 
-    /// Whether it is still to be had.
+    /// Returns whether `version` still has to be fetched.
     fn is_wanted(&self, version: &Version) -> bool {
         self.desired.wanted().iter().any(|wanted| wanted.step == Step::Fetch && wanted.version() == *version)
     }
 }
 
-/// Whether a version is in use as assigned.
+/// Returns whether the model is already in the assigned state (active, shadow or off).
 fn is_used(present: &[ModelPresent], assigned: &ModelAssigned) -> bool {
     let of = present.iter().find(|model| model.name == assigned.name);
     match assigned.mode {

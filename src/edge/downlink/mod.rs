@@ -1,5 +1,5 @@
-//! The way back: what is addressed to devices, kept on this gateway until the device has taken it; and what central
-//! operations push to the gateway itself: signed artefacts, and the trial of a configuration before it is kept.
+//! Handles messages from the cloud: device commands, which are stored until the device responds, and signed
+//! configuration for the gateway, which must pass a trial before it is committed.
 
 pub mod commands;
 pub mod keeper;

@@ -1,26 +1,27 @@
-//! A model that is too slow is left alone for a while: events then pass at once instead of waiting in vain. [pure]
+//! Circuit breaker that skips a slow model for a while, so that events do not wait for scores that will be late. [pure]
 
 use std::time::{Duration, Instant};
 
-/// So many answers in a row that came too late are no accident.
+/// Number of consecutive late results that open the circuit.
 const LATE_MAX: u32 = 3;
 
-/// First and longest rest. After each the model is asked once.
+/// Initial time for which the circuit stays open. It doubles up to [`COOLDOWN_MAX`], and one probe request follows each
+/// period.
 const REST_MIN: Duration = Duration::from_secs(1);
 const REST_MAX: Duration = Duration::from_secs(30);
 
-/// See the module. The times given to it must not go back.
+/// Circuit breaker for one model version. The instants passed to it must be monotonic.
 #[derive(Debug)]
 pub struct Breaker {
-    /// Grows with every rest and every try: who was asked before says nothing new.
+    /// Incremented whenever the circuit opens or a probe starts, so that results of earlier requests are ignored.
     epoch: u64,
     late: u32,
-    /// How long the next rest lasts.
+    /// Duration of the next cooldown.
     lasts: Duration,
     until: Option<Instant>,
 }
 
-/// The model was asked, and it will be told how that went.
+/// Permission for one request to the model. Pass it to [`CircuitBreaker::record`] with the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asked(u64);
 
@@ -31,20 +32,20 @@ impl Default for Breaker {
 }
 
 impl Breaker {
-    /// Whether the model is to be asked now; not during a rest.
+    /// Returns a ticket if the model may be called now, or `None` while the circuit is open.
     pub fn ask(&mut self, now: Instant) -> Option<Asked> {
         if let Some(until) = self.until {
             if now < until {
                 return None;
             }
-            // The others wait for what this one finds; not for ever.
+            // This request is the probe. Keep the circuit open for others, but only for one more cooldown.
             self.until = Some(now + self.lasts);
             self.epoch += 1;
         }
         Some(Asked(self.epoch))
     }
 
-    /// How it went. `true`: a rest begins.
+    /// Records whether a request finished in time. Returns `true` if this result opens the circuit.
     pub fn told(&mut self, asked: Asked, in_time: bool, now: Instant) -> bool {
         if asked.0 != self.epoch {
             return false;
@@ -119,8 +120,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-        /// Whatever happens, a model is asked again within the longest rest, and within it at most once a second
-        /// while it stays too slow.
+        /// A model is always retried within the maximum backoff, and at most once per second while it stays too slow.
         #[test]
         fn a_rest_ends(steps in prop::collection::vec((0_u64..40_000, any::<bool>(), any::<bool>()), 1..60)) {
             let (mut breaker, mut now) = (Breaker::default(), Instant::now());

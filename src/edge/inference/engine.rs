@@ -1,60 +1,60 @@
-//! What runs a model: rows of numbers in, a score for each out.
+//! Interface to the inference runtime, which computes one score for each row of numbers.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Largest model that is loaded, in bytes. In memory it takes a few times as much while it is prepared, and during a switch
-/// there are two.
+/// Maximum size of a model file in bytes. Loading needs several times as much memory, and two versions are loaded
+/// during a switch.
 pub const FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// A model that is ready to run. It stays on the thread that has loaded it.
+/// A loaded model, ready to run. It stays on the thread that loaded it.
 pub trait Engine {
-    /// The scores of `count` rows, which lie one after the other; not looked at yet.
+    /// Scores `count` rows, stored consecutively in `rows`. The result is not validated.
     fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String>;
 }
 
-/// What the configuration says of the model's input and output.
+/// Input width and output selection of a model, as configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shape {
-    /// Columns of a row.
+    /// Number of input columns.
     pub columns: usize,
-    /// Name of the output; `None`: the last one.
+    /// Name of the output that contains the score, or `None` for the last output.
     pub output: Option<String>,
-    /// Its column; `None`: the last one.
+    /// Index of the score column in that output, or `None` for the last column.
     pub column: Option<usize>,
 }
 
-/// Makes an engine of a file's bytes.
+/// Function that loads an [`Engine`] from the contents of a model file.
 pub type Open = fn(&[u8], &Shape) -> Result<Box<dyn Engine>, String>;
 
-/// The engine of this build, if it has one.
+/// Default engine factory: ONNX through tract.
 #[cfg(feature = "inference")]
 pub const BUILT_IN: Open = super::onnx::open;
 
-/// The engine of this build, if it has one.
+/// Stub for builds without the `inference` feature. It always returns an error.
 #[cfg(not(feature = "inference"))]
-pub const BUILT_IN: Open = |_, _| Err("this build of tidegate has no inference".to_owned());
+pub const BUILT_IN: Open = |_, _| Err("this build of tidegate does not support inference".to_owned());
 
-/// Reads a model, and no more than [`FILE_BYTES_MAX`].
+/// Reads a model file. Fails if it is larger than [`FILE_BYTES_MAX`].
 pub fn read(path: &Path) -> Result<Vec<u8>, String> {
     let read = || -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
-    let bytes = read().map_err(|e| format!("{}: {e}", path.display()))?;
+    let bytes = read().map_err(|e| format!("cannot read model file {}: {e}", path.display()))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("{} has more than {FILE_BYTES_MAX} bytes, the most that is loaded", path.display()));
+        return Err(format!("model file {} exceeds the limit of {FILE_BYTES_MAX} bytes", path.display()));
     }
     Ok(bytes)
 }
 
-/// The scores of one run, if there is a finite or other number for each row.
+/// Runs the engine and checks that it returns exactly one score per row. Scores may be NaN or infinite.
 pub fn run(engine: &mut dyn Engine, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
     let scores = engine.run(rows, count)?;
     match scores.len() {
         given if given == count => Ok(scores),
-        given => Err(format!("the model gives {given} scores for {count} rows")),
+        given => Err(format!("the model returned {given} scores for {count} rows")),
     }
 }

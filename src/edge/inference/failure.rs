@@ -1,30 +1,30 @@
-//! Why an event has no score: the labels of the metric. [pure]
+//! Reasons why an event is stored without a score. [pure]
 
 use super::fields::Unmapped;
 
-/// See the module.
+/// Reason why an event was not scored, exported as the `reason` metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Failure {
-    /// Its data makes no row.
+    /// The model's input could not be extracted from the event data.
     Unmapped(Unmapped),
-    /// The model failed on it.
+    /// The model returned an error or panicked.
     Model,
     /// The score is NaN or infinite.
     NotFinite,
-    /// The score did not come within `latency_max`.
+    /// The score was not ready within `latency_max`.
     Late,
-    /// Too many events wait for the model.
+    /// The model's queue is full.
     Busy,
-    /// The model was too slow and is left alone for a while.
+    /// The circuit breaker is open because the model was too slow.
     Resting,
-    /// There is no model, or it could not be loaded.
+    /// No model version is installed, or it failed to load.
     NoModel,
-    /// The event has no room for the attributes.
+    /// Adding the score attributes would exceed the event's size or attribute limit.
     NoRoom,
 }
 
 impl Failure {
-    /// For metrics.
+    /// Returns the value of the `reason` metric label.
     pub fn name(self) -> &'static str {
         match self {
             Self::Unmapped(Unmapped::TooLarge) => "too-large",

@@ -1,34 +1,33 @@
-//! From an event's data to a row of the model's input. [pure]
+//! Extracts a model's input row from the JSON data of an event. [pure]
 
 use serde_json::Value;
 
 use tidegate_config::edge::Inference;
 
-/// Largest data that is parsed for its fields: parsing takes a millisecond per 100 KiB on a small gateway, and what machines
-/// measure fits into a few.
+/// Maximum size in bytes of event data that is parsed for features. Parsing takes 1 ms per 100 KiB on a small gateway,
+/// and typical machine measurements are a few KiB.
 pub const DATA_BYTES_MAX: usize = 64 << 10;
 
-/// Why an event has no row.
+/// Error from extracting a model's input row from event data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Unmapped {
-    /// Larger than [`DATA_BYTES_MAX`].
-    #[error("the data is larger than what is parsed for its fields")]
+    /// The data exceeds [`DATA_BYTES_MAX`].
+    #[error("the event data is too large to be parsed for scoring")]
     TooLarge,
-    /// Not JSON, or nested deeper than 128 levels.
-    #[error("the data is not JSON")]
+    /// The data is not JSON, or is nested deeper than 128 levels.
+    #[error("the event data is not valid JSON")]
     NotJson,
-    /// A field is not there, or null, and nothing stands in for it.
-    #[error("a field is not there")]
+    /// A field is absent or null, and `inference.missing` sets no default.
+    #[error("an input field is missing from the event data")]
     Missing,
-    /// A field is a string, a list or an object.
-    #[error("a field is no number")]
+    /// A field is a string, an array or an object.
+    #[error("an input field in the event data is not a number")]
     WrongType,
-    /// A field is a number that 32 bits cannot hold.
-    #[error("a field is out of range")]
+    #[error("an input field in the event data is outside the range of a 32-bit float")]
     OutOfRange,
 }
 
-/// Where the columns of a model are in the data.
+/// Maps JSON pointers in event data to the input columns of a model.
 #[derive(Clone, Debug)]
 pub struct Fields {
     pointers: Vec<String>,
@@ -36,20 +35,18 @@ pub struct Fields {
 }
 
 impl Fields {
-    /// As configured.
     pub fn new(config: &Inference) -> Self {
-        // The configuration takes what 32 bits hold; what they cannot tell from its neighbour is rounded.
+        // The configuration only accepts values within the range of `f32`, so this cast just rounds.
         #[allow(clippy::cast_possible_truncation)]
         let missing = config.missing.map(|number| number as f32);
         Self { pointers: config.fields.clone(), missing }
     }
 
-    /// How many columns a row has.
     pub fn columns(&self) -> usize {
         self.pointers.len()
     }
 
-    /// Appends the row of `data`: finite numbers, one for each column, or nothing.
+    /// Appends one finite number per column to `rows`. On error, `rows` is left unchanged.
     pub fn row(&self, data: &[u8], rows: &mut Vec<f32>) -> Result<(), Unmapped> {
         if data.len() > DATA_BYTES_MAX {
             return Err(Unmapped::TooLarge);
@@ -73,7 +70,7 @@ impl Fields {
             None | Some(Value::Null) => self.missing.ok_or(Unmapped::Missing),
             Some(Value::Bool(flag)) => Ok(f32::from(u8::from(*flag))),
             Some(Value::Number(number)) => {
-                #[allow(clippy::cast_possible_truncation)] // beyond its range it becomes infinite, which is looked for
+                #[allow(clippy::cast_possible_truncation)] // out-of-range values become infinite and are rejected below
                 let number = number.as_f64().map(|number| number as f32);
                 number.filter(|number| number.is_finite()).ok_or(Unmapped::OutOfRange)
             }
@@ -127,7 +124,7 @@ mod tests {
         ] {
             assert_eq!(row(&["/x"], None, data), Err(why), "{data}");
         }
-        // Beyond 64 bits the parser says so itself, or makes it infinite: never a score in any case.
+        // A number beyond `f64` is a parse error or becomes infinite; neither case is scored.
         assert!(row(&["/x"], Some(0.0), "{\"x\":1e999}").is_err());
         assert_eq!(row(&["/x"], Some(-1.0), "{\"x\":null}"), Ok(vec![-1.0]));
         assert_eq!(row(&["/x", "/y"], None, "{\"x\":1}"), Err(Unmapped::Missing));
@@ -139,7 +136,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(5_000))]
 
-        /// Whatever a device sends: a row of finite numbers of the right width, or a reason.
+        /// Any payload yields either a row of finite numbers with the right width or an error.
         #[test]
         fn rows_are_whole_and_finite(data in prop_oneof![
             prop::collection::vec(any::<u8>(), 0..64),

@@ -1,4 +1,4 @@
-//! Scoring in numbers for /metrics.
+//! Prometheus metrics for inference.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -9,20 +9,20 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use super::failure::Failure;
 use tidegate_common::observe::metrics::Metrics;
 
-/// Label of a model's metrics.
+/// Label set that identifies a model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Model {
     model: String,
 }
 
-/// Labels of one version: the one in use, or the candidate.
+/// Label set that identifies a model and a role, `active` or `shadow`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Run {
     model: String,
     role: &'static str,
 }
 
-/// Labels of events without a score.
+/// Label set for events stored without a score.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Unscored {
     model: String,
@@ -31,14 +31,14 @@ pub struct Unscored {
 }
 
 tidegate_common::metrics! {
-    /// Metrics of the version in use, or of the candidate. They are exported once a model is configured.
+    /// Metrics of a model's active or shadow version. They are exported once the model is configured.
     pub struct RoleMeter of Run in RoleMeters {
-        pub scored: Counter = "inference_scored_events", "Events that a model has scored";
+        pub scored: Counter = "inference_scored_events", "Events scored by the model";
         /// Buckets from 50 µs to 1.6 s.
-        pub seconds: Histogram = "inference_held_seconds", "Time for which events were held for their scores",
+        pub seconds: Histogram = "inference_latency_seconds", "Time that events waited for their scores",
             Histogram::new(exponential_buckets(50e-6, 2.0, 16));
-        pub version: Gauge = "inference_model_version", "Version that scores; 0: none";
-        pub load_failures: Counter = "inference_load_failures", "Models that could not be loaded";
+        pub version: Gauge = "inference_model_version", "Loaded model version, or 0 if there is none";
+        pub load_failures: Counter = "inference_load_failures", "Failed attempts to load a model version";
     } shared {
         unscored_events: Family<Unscored, Counter> = "inference_unscored_events", "Events stored without a score, by reason";
     }
@@ -47,15 +47,15 @@ tidegate_common::metrics! {
 tidegate_common::metrics! {
     /// Metrics of a model that do not depend on the version.
     pub struct ModelMeter of Model in ModelMeters {
-        pub alarms: Counter = "inference_alarms", "Alarms made of scores";
-        pub alarms_lost: Counter = "inference_alarms_lost", "Alarms that the outbox did not take";
-        pub compared: Counter = "inference_compared_events", "Events that both versions have scored";
+        pub alarms: Counter = "inference_alarms", "Alarm events created for scores above alarm_above";
+        pub alarms_lost: Counter = "inference_alarms_lost", "Alarm events that could not be stored in the outbox";
+        pub compared: Counter = "inference_compared_events", "Events scored by both the active and the shadow version";
         pub disagreements: Counter = "inference_disagreements",
-            "Events of which one version alone has a score above alarm_above";
+            "Events for which only one of the active and shadow versions scored above alarm_above";
     }
 }
 
-/// All models' metrics. Cheap to clone.
+/// Metric families for all models. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Meters {
     roles: RoleMeters,
@@ -63,12 +63,11 @@ pub struct Meters {
 }
 
 impl Meters {
-    /// Creates and registers the metrics.
     pub fn new(metrics: &Metrics) -> Self {
         Self { roles: RoleMeters::new(metrics), models: ModelMeters::new(metrics) }
     }
 
-    /// For one model.
+    /// Returns the metrics labeled with `model`.
     pub fn of(&self, model: &str) -> Meter {
         let role = |role| self.roles.of(Run { model: model.to_owned(), role });
         let both = self.models.of(Model { model: model.to_owned() });
@@ -76,18 +75,16 @@ impl Meters {
     }
 }
 
-/// One model's metrics.
+/// Metrics of one model, for both of its roles.
 #[derive(Debug)]
 pub struct Meter {
-    /// Of the version in use.
     pub active: RoleMeter,
-    /// Of the candidate.
     pub shadow: RoleMeter,
     pub both: ModelMeter,
 }
 
 impl Meter {
-    /// It scores no more.
+    /// Resets the version gauges after the model was removed from the configuration.
     pub fn gone(&self) {
         self.active.version.set(0);
         self.shadow.version.set(0);
@@ -95,7 +92,7 @@ impl Meter {
 }
 
 impl RoleMeter {
-    /// Events without a score.
+    /// Counts `events` that were stored without a score for the reason `why`.
     pub fn unscored(&self, why: Failure, events: u64) {
         let Run { model, role } = self.label.clone();
         self.unscored_events.get_or_create(&Unscored { model, role, reason: why.name() }).inc_by(events);

@@ -1,16 +1,17 @@
-//! Models that score events on the gateway, between the way in and the outbox.
+//! Scores events with machine learning models on the gateway, between ingest and the outbox.
 //!
 //! ```text
-//! event ─► begin ─► worker of the model in use ─┐
-//!            │   └► worker of the candidate ────┴─► finish: attributes, alarm ─► outbox
-//!            └ fields of its data                    within latency_max, scored or not
+//! event ─► submit ─► worker of the active version ─┐
+//!             │    └► worker of the shadow version ┴─► finish: attributes, alarm ─► outbox
+//!             └ features from the event data           within latency_max, scored or not
 //! ```
-//! A model can fail, hang, be slow, or say nonsense: the event is stored all the same, in time, and a metric says why it has
-//! no score. Each model runs on a thread of its own ([`worker`]), never on one that serves connections. A switch to another
-//! version loads it beside the one in use and puts it in its place when it has run ([`scorer`]). Only bytes that are proven to be
-//! what was signed are run ([`proof`]).
+//! If a model fails, hangs, is slow or returns invalid scores, the event is still stored in time, and a metric records
+//! why it has no score. Each model runs on its own thread ([`worker`]), never on a thread that serves connections. A
+//! new version is loaded alongside the active one and replaces it after a successful test run ([`scorer`]). Only files
+//! that match their signed manifest are run ([`verifier`]).
 //!
-//! Models are ONNX files, run by tract in builds with the feature `inference`; in others the configuration is refused.
+//! Models are ONNX files, run by tract. Builds without the `inference` feature reject a configuration that uses
+//! inference.
 
 pub mod breaker;
 pub mod engine;
@@ -49,24 +50,25 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge as config};
 use tidegate_fleet::report::Scores;
 
-/// Directory of the models in the data directory.
+/// Subdirectory of the data directory that holds the models.
 const DIR: &str = "models";
 
-/// How often it is looked whether a model was switched: two system calls for each.
+/// Interval between checks for a changed model version. A check costs two system calls per model.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// How long a start, or a change of the configuration, waits for models that load. Longer ones score when they are ready.
+/// Maximum time that startup or a configuration change waits for models to load. Slower models start scoring when they
+/// are ready.
 const SET_MAX: Duration = Duration::from_secs(5);
 
-/// How often a start looks whether they are.
+/// Interval at which startup polls whether the models have loaded.
 const SETTLE_EVERY: Duration = Duration::from_millis(20);
 
-/// All models that score. Cheap to clone.
+/// Handle to all configured models, used to score incoming events. Cheap to clone.
 #[derive(Clone)]
 pub struct Inference(Arc<Shared>);
 
 struct Shared {
-    /// Whether anything is configured: all that an event costs otherwise.
+    /// Whether any model is configured. Without models, reading this flag is the only cost per event.
     any: AtomicBool,
     scorers: RwLock<Arc<Vec<Arc<Scorer>>>>,
     models: PathBuf,
@@ -78,8 +80,8 @@ struct Shared {
 }
 
 impl Inference {
-    /// Nothing scores before [`Inference::set`]. Name of the gateway, place of the models and largest event are those of
-    /// `config` from here on.
+    /// Creates an instance without models; [`Inference::configure`] adds them. The node ID, model directory and event
+    /// size limit are fixed from `config`.
     pub fn new(config: &EdgeConfig, metrics: &Metrics) -> Self {
         Self::with(engine::BUILT_IN, config, metrics)
     }
@@ -97,17 +99,17 @@ impl Inference {
         }))
     }
 
-    /// From here on what `proofs` know is run, and nothing before. Whoever comes first is believed.
+    /// Installs the verifier, without which no model is loaded. Only the first call has an effect.
     pub fn believe(&self, proofs: Arc<dyn Proofs>) {
         let _ = self.0.believed.set(proofs);
     }
 
-    /// Whether events are scored by this model.
+    /// Returns whether `model` is configured to score events.
     pub fn uses(&self, model: &str) -> bool {
         self.scorers().iter().any(|scorer| scorer.config.model == model)
     }
 
-    /// Waits until each model in use is proven and loaded, or is not to be used; not for long.
+    /// Waits up to [`LOAD_WAIT_MAX`] until every installed version has been loaded or has failed to load.
     pub async fn settle(&self) {
         let settled = async {
             for scorer in self.scorers().iter() {
@@ -119,11 +121,11 @@ impl Inference {
             }
         };
         if tokio::time::timeout(SET_MAX, settled).await.is_err() {
-            tracing::warn!("models are still being proven; events are stored without their scores meanwhile");
+            tracing::warn!("models are still being verified; events are stored without scores until then");
         }
     }
 
-    /// Looks for switched models until `tasks` stop.
+    /// Spawns the task that polls for changed model versions.
     pub fn start(&self, tasks: &Tasks) {
         let (this, stop) = (self.clone(), tasks.stopping().clone());
         tasks.spawn("inference", async move {
@@ -140,8 +142,10 @@ impl Inference {
         });
     }
 
-    /// From here on the models of `config`; what has not changed is not disturbed. Waits for new ones to be loaded, within
-    /// bounds: until then, or until it is dropped, those before score.
+    /// Applies the `[[inference]]` sections of `edge`, keeping unchanged models loaded.
+    ///
+    /// Waits up to [`LOAD_WAIT_MAX`] for new models to load. The previous models keep scoring until then, and stay in
+    /// place if the future is dropped.
     pub async fn set(&self, edge: &EdgeConfig) {
         let before = self.scorers();
         let scorer = |wanted: &config::Inference| {
@@ -153,7 +157,7 @@ impl Inference {
         let scorers: Vec<_> = edge.inferences.iter().map(scorer).collect();
         let loaded = tokio::time::timeout(SET_MAX, join_all(scorers.iter().map(|scorer| scorer.look()))).await;
         if loaded.is_err() {
-            tracing::warn!("models are still being loaded; events are stored without their scores meanwhile");
+            tracing::warn!("models are still loading; events are stored without scores until then");
         }
         let is_gone = |scorer: &&Arc<Scorer>| scorers.iter().all(|new| new.config.model != scorer.config.model);
         before.iter().filter(is_gone).for_each(|scorer| scorer.meter.gone());
@@ -162,8 +166,10 @@ impl Inference {
         self.0.any.store(any, Ordering::Release);
     }
 
-    /// Whether this version of a model, which has just been put to use, does what it should: it loads, and scores the events that
-    /// come, for at most the time `watched`. The error says why it should be taken back. `Ok` at once if the model is not used here.
+    /// Checks that a newly activated version loads and scores incoming events, observing it for at most `watched`.
+    ///
+    /// The error explains why the version should be reverted. Returns `Ok` immediately if the model is not configured
+    /// for inference.
     pub async fn check(&self, model: &str, version: u64, watched: Duration) -> Result<(), String> {
         for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
             scorer.check(version, watched).await?;
@@ -171,25 +177,24 @@ impl Inference {
         Ok(())
     }
 
-    /// Runs this version, which has just been put beside the one in use, on the events that come, for at most the time `watched`.
-    /// How it does is not judged here.
+    /// Runs a new shadow version on incoming events for at most `watched`, without evaluating the results.
     pub async fn try_shadow(&self, model: &str, version: u64, watched: Duration) {
         for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
             let _ = scorer.check_shadow(version, watched).await;
         }
     }
 
-    /// How the versions of a model that score events do; `None`: none does.
+    /// Returns the scoring statistics of `model`, or `None` if no version is loaded.
     pub fn scores(&self, model: &str) -> Option<Scores> {
         self.scorers().iter().find(|scorer| scorer.config.model == model).and_then(|scorer| scorer.scores())
     }
 
-    /// Whether events of this type are scored.
+    /// Returns whether a model is configured for events of type `ty`.
     pub fn wants(&self, ty: &str) -> bool {
         self.0.any.load(Ordering::Acquire) && self.scorers().iter().any(|scorer| scorer.takes(ty))
     }
 
-    /// Asks for the scores of these events, from now on for as long as is configured.
+    /// Submits events for scoring. The `latency_max` deadline starts now.
     pub fn begin(&self, events: Vec<Event>) -> Pending {
         let scorers = if self.0.any.load(Ordering::Acquire) { self.scorers() } else { Arc::default() };
         Pending::begin(events, &scorers, &self.0.node, self.0.event_bytes_max)

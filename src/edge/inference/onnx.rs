@@ -1,4 +1,4 @@
-//! ONNX models through tract. Nothing of them but the output that is wanted is run, and nothing beside the file is read.
+//! Runs ONNX models with tract. Only the selected output is computed, and no external files are read.
 
 use tract_onnx::prelude::*;
 use tract_onnx::tract_hir::infer::Factoid;
@@ -7,22 +7,23 @@ use super::engine::{Engine, Shape};
 
 type Plan = TypedRunnableModel<TypedModel>;
 
-/// A model, for any number of rows at once where it allows that, else for one.
+/// A loaded ONNX model. It scores rows in batches if the model allows it, otherwise one at a time.
 struct Onnx {
     plan: Plan,
     columns: usize,
     column: Option<usize>,
-    /// One row at a time: the model has a fixed first dimension, or something in it cannot be made for any number.
+    /// Whether rows must be scored one at a time, because the first dimension is fixed or tract cannot make it
+    /// symbolic.
     single: bool,
 }
 
-/// Loads the model in `bytes`. It must have one input of rows with the columns of `shape`.
+/// Loads an ONNX model from `bytes`. The model must have exactly one input, with `shape.columns` columns.
 pub fn open(bytes: &[u8], shape: &Shape) -> Result<Box<dyn Engine>, String> {
-    // Weights in files beside the model are not read: there is no path that they could be relative to.
+    // Loading from memory gives tract no base path, so it cannot read external weight files.
     let parsed = tract_onnx::onnx().model_for_read(&mut &*bytes).map_err(|e| said(&e))?;
     let (inputs, outputs) = (parsed.inputs.len(), parsed.outputs.len());
     if inputs != 1 {
-        return Err(format!("the model has {inputs} inputs; one that takes all fields as columns is needed"));
+        return Err(format!("the model has {inputs} inputs; export it with a single input that takes all fields as columns"));
     }
     if outputs == 0 {
         return Err("the model has no output".to_owned());
@@ -39,22 +40,23 @@ pub fn open(bytes: &[u8], shape: &Shape) -> Result<Box<dyn Engine>, String> {
     Ok(Box::new(Onnx { plan, columns: shape.columns, column: shape.column, single }))
 }
 
-/// Whether the model takes one row at a time; that its declared input, as far as it says, is what the fields make.
+/// Checks the declared input shape against `columns`, and returns whether the model is limited to one row per run.
 fn fixed_rows(declared: &[Option<TDim>], columns: usize) -> Result<bool, String> {
     let known: Vec<Option<i64>> = declared.iter().map(|dim| dim.as_ref().and_then(|dim| dim.to_i64().ok())).collect();
     match known[..] {
         [] => Ok(false),
         [rows, width] => {
             if let Some(width) = width.filter(|width| usize::try_from(*width) != Ok(columns)) {
-                return Err(format!("the model's input has {width} columns and inference.fields {columns}"));
+                return Err(format!("the model's input has {width} columns, but inference.fields lists {columns}"));
             }
             match rows {
                 None => Ok(false),
                 Some(1) => Ok(true),
-                Some(rows) => Err(format!("the model takes {rows} rows at once; export it for one, or for any number")),
+                Some(rows) => Err(format!("the model has a fixed batch size of {rows} rows; export it with a batch size of 1 or a dynamic \
+                     one")),
             }
         }
-        _ => Err(format!("the model's input has {} dimensions; two are needed, rows and columns", known.len())),
+        _ => Err(format!("the model's input has {} dimensions; export it with two, rows and columns", known.len())),
     }
 }
 
@@ -78,7 +80,7 @@ fn prepare(mut model: InferenceModel, shape: &Shape, many: bool) -> Result<Plan,
 impl Engine for Onnx {
     fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
         if rows.len() != count * self.columns {
-            return Err("the rows are not as wide as the model's input".to_owned());
+            return Err("the row width does not match the model's input".to_owned());
         }
         if !self.single {
             return self.some(rows, count);
@@ -95,23 +97,23 @@ impl Onnx {
     fn some(&self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
         let input = Tensor::from_shape(&[count, self.columns], rows).map_err(|e| said(&e))?;
         let output = self.plan.run(tvec!(input.into_tvalue())).map_err(|e| said(&e))?;
-        let output = output.first().ok_or("the model gave no output")?;
+        let output = output.first().ok_or("the model returned no output")?;
         let output = output.cast_to::<f32>().map_err(|e| said(&e))?;
         let numbers = output.as_slice::<f32>().map_err(|e| said(&e))?;
         let width = match output.shape() {
             [rows] if *rows == count => 1,
             [rows, width] if *rows == count && *width > 0 => *width,
-            shape => return Err(format!("the output has the shape {shape:?}, for {count} rows")),
+            shape => return Err(format!("the model's output has the unexpected shape {shape:?} for {count} rows")),
         };
         let column = self.column.unwrap_or(width - 1);
         if column >= width {
-            return Err(format!("the output has {width} columns, and inference.column is {column}"));
+            return Err(format!("the model's output has {width} columns, but inference.column is {column}"));
         }
         Ok(numbers.iter().skip(column).step_by(width).copied().collect())
     }
 }
 
-/// What was wrong, in one line with its causes, bounded.
+/// Formats a tract error and its causes as one line of limited length.
 fn said(e: &TractError) -> String {
     const CHARACTERS_MAX: usize = 400;
     format!("{e:#}").replace('\n', " ").chars().take(CHARACTERS_MAX).collect()

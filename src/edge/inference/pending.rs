@@ -1,4 +1,4 @@
-//! Events that wait for their scores, and what they are with them.
+//! Collects the scores of submitted events, writes them into the events and creates alarms.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,8 +13,8 @@ use super::verdict::{self, Score};
 use super::worker::{Answer, Outcome, Worker};
 use tidegate_common::event::Event;
 
-/// Scores that are being made.
-#[must_use = "the events are in it"]
+/// Events that were submitted for scoring. [`PendingEvents::finish`] returns them with their scores.
+#[must_use = "dropping this value discards the events"]
 pub struct Pending {
     events: Vec<Event>,
     parts: Vec<Part>,
@@ -22,53 +22,52 @@ pub struct Pending {
     event_bytes_max: u64,
 }
 
-/// Events as they are to be stored, in the order in which they came.
+/// Events after scoring, ready to be stored.
 pub struct Scored {
-    /// All of them, with or without scores.
+    /// All submitted events in their original order, whether scored or not.
     pub events: Vec<Event>,
-    /// Events of their own.
+    /// Additional events for scores above `alarm_above`.
     pub alarms: Vec<Alarm>,
 }
 
-/// An alarm that is to be stored.
+/// An alarm event that the caller must store.
 pub struct Alarm {
-    /// It.
     pub event: Event,
     scorer: Arc<Scorer>,
 }
 
 impl Alarm {
-    /// The outbox did not take it.
+    /// Counts and logs that the outbox did not store this alarm.
     pub fn is_lost(&self, reason: &str) {
         self.scorer.meter.both.alarms_lost.inc();
-        tracing::debug!(model = self.scorer.config.model, reason, "an alarm was not stored");
+        tracing::debug!(model = self.scorer.config.model, reason, "cannot store an alarm event in the outbox");
     }
 }
 
-/// The events of one scorer.
+/// The submitted events that belong to one scorer.
 struct Part {
     scorer: Arc<Scorer>,
     begun: Instant,
     active: Option<Asked>,
     shadow: Option<Asked>,
-    /// Places of its events.
+    /// Indexes of this scorer's events in the submitted batch.
     all: Vec<usize>,
 }
 
-/// What one version was asked.
+/// A scoring request sent to one model version.
 struct Asked {
     version: u64,
-    /// Places of the events.
+    /// Indexes of the requested events in the submitted batch.
     at: Vec<usize>,
     answer: Result<Answer, Failure>,
 }
 
-/// What one version said.
+/// Scoring results from one model version.
 struct Said {
     version: u64,
-    /// For how long its events were held, in microseconds.
+    /// Time that the events waited for this version, in microseconds.
     held_us: u64,
-    /// Place and outcome, in the order of the places.
+    /// Event indexes with their outcomes, sorted by index.
     outcomes: Vec<(usize, Outcome)>,
 }
 
@@ -98,7 +97,7 @@ impl Asked {
                     tracing::warn!(
                         model,
                         version,
-                        "the model is slower than latency_max; it is left alone for a while"
+                        "the model exceeds latency_max; skipping it temporarily"
                     );
                 }
                 outcomes
@@ -126,7 +125,7 @@ impl Pending {
         Self { events, parts, node: node.to_owned(), event_bytes_max }
     }
 
-    /// What the events are once they are scored, or the time is over.
+    /// Waits for the scores, at most until `latency_max`, and returns the annotated events and any alarms.
     pub async fn finish(self) -> Scored {
         let Self { mut events, parts, node, event_bytes_max } = self;
         let said = join_all(parts.into_iter().map(Part::said)).await;
@@ -142,7 +141,7 @@ impl Pending {
     }
 }
 
-/// A part whose versions were asked.
+/// The rest of a [`ScorerBatch`] after its results have arrived.
 struct Rest {
     scorer: Arc<Scorer>,
     all: Vec<usize>,
@@ -173,7 +172,7 @@ impl Part {
 
 type Both = (Option<Ran>, Option<Ran>);
 
-/// Writes what the versions said into the event, counts it, and makes an alarm of it.
+/// Writes the scores into `event` and updates the metrics. Returns an alarm if the active score exceeds `alarm_above`.
 fn mark(
     scorer: &Arc<Scorer>,
     event: &mut Event,
@@ -194,7 +193,7 @@ fn mark(
         }
         None => None,
     };
-    #[allow(clippy::cast_possible_truncation)] // scores have 32 bits: 0.8 is not above 0.8
+    #[allow(clippy::cast_possible_truncation)] // compare as `f32`, so that a score of 0.8 does not exceed a threshold of 0.8
     let above = config.alarm_above.map(|above| above as f32);
     scorer.count(active, shadow, above);
     let no_model = Ran { version: 0, outcome: Err(Failure::NoModel), held_us: 0 };

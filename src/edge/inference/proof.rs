@@ -1,15 +1,17 @@
-//! What is known of a version's bytes before they are run. Who looks after the models says it; until then nothing is proven.
+//! Interface through which inference checks model files before it runs them. No model runs until a verifier is
+//! installed.
 
 use std::sync::{Arc, OnceLock};
 
-/// Says what was proven.
+/// Confirms that model files match their signed manifests.
 pub trait Proofs: Send + Sync {
-    /// Whether this process has read all of the version and found it to be what was signed.
+    /// Returns whether this process has read the whole version and verified it against its signed manifest.
     fn is_proven(&self, model: &str, version: u64) -> bool;
 
-    /// Whether these bytes are that version, and a model that scores. The error says why they are not to be run.
+    /// Checks that `bytes` are exactly this version and that it is a scoring model. The error explains why they must
+    /// not be run.
     fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<(), String>;
 }
 
-/// Whom the scorers believe, once somebody is there.
+/// Shared slot for the [`ModelVerifier`], empty until one is installed.
 pub type Believed = Arc<OnceLock<Arc<dyn Proofs>>>;

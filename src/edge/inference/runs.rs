@@ -1,26 +1,24 @@
-//! How the versions of one model do, in numbers that the gateway tells the cloud. [pure]
+//! Scoring statistics for the active and shadow versions of a model, as reported to the cloud. [pure]
 
 use super::failure::Failure;
 use super::worker::Outcome;
 use tidegate_fleet::report::{Run, Scores};
 
-/// What one version said of an event.
+/// Result of scoring one event with one model version.
 #[derive(Clone, Copy, Debug)]
 pub struct Ran {
-    /// Which.
     pub version: u64,
-    /// What it said.
     pub outcome: Outcome,
-    /// For how long the event was held, in microseconds.
+    /// Time that the event waited for the score, in microseconds.
     pub held_us: u64,
 }
 
-/// See the module.
+/// Running totals for one model. A role's totals restart when its version changes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Runs(Scores);
 
 impl Runs {
-    /// One event. `above`: the threshold.
+    /// Records the results for one event. `above` is the alarm threshold.
     pub fn count(&mut self, active: Option<Ran>, shadow: Option<Ran>, above: Option<f32>) {
         let before = self.pair();
         let scores = &mut self.0;
@@ -34,7 +32,7 @@ impl Runs {
         }
     }
 
-    /// Of the versions that score now.
+    /// Returns the totals for the given versions. A version that has not scored yet has all zeros.
     pub fn of(&self, active: Option<u64>, shadow: Option<u64>) -> Scores {
         let run = |run: Option<Run>, version: Option<u64>| {
             let new = Run { version: version?, ..Run::default() };
@@ -51,7 +49,7 @@ impl Runs {
     }
 }
 
-/// Whether its score is above the threshold; `None`: it has none.
+/// Adds one result to `run`. Returns whether the score exceeds the threshold, or `None` if there is no score.
 fn note(run: &mut Option<Run>, ran: Option<Ran>, above: Option<f32>) -> Option<bool> {
     let Ran { version, outcome, held_us } = ran?;
     let new = Run { version, ..Run::default() };
@@ -66,7 +64,7 @@ fn note(run: &mut Option<Run>, ran: Option<Ran>, above: Option<f32>) -> Option<b
             run.alarms += u64::from(is_above);
             Some(is_above)
         }
-        // That is the event's fault, or nobody was asked.
+        // These failures are caused by the event or by a missing model, so they do not count against the version.
         Err(Failure::Unmapped(_) | Failure::NoModel | Failure::NoRoom) => return None,
         Err(Failure::Model | Failure::NotFinite | Failure::Late | Failure::Busy | Failure::Resting) => {
             run.failed += 1;
@@ -100,7 +98,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: tidegate_common::sys::histories::cases(1_000), ..ProptestConfig::default() })]
 
-        /// The same, counted at the end over all that came since the version began.
+        /// The running counts match a recount of all events since each version became active.
         #[test]
         fn each_version_is_counted_from_when_it_began(events in prop::collection::vec((ran(), ran()), 0..60)) {
             let mut runs = Runs::default();

@@ -1,4 +1,4 @@
-//! One `[[inference]]`: the model in use and the candidate beside it, loaded when a link on disk leads to another version.
+//! Manages the active and shadow versions for one `[[inference]]` section, and reloads them when their symlinks change.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicUsize;
@@ -16,26 +16,25 @@ use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Inference;
 use tidegate_fleet::report::Scores;
 
-/// The links that lead to the versions, as the store of models keeps them.
+/// Name of the symlink to the active version. The model store maintains this link and the shadow link.
 const CURRENT: &str = "current";
 const SHADOW: &str = "shadow";
-/// The file in a version's directory.
+/// Name of the model file in a version's directory.
 const FILE: &str = "model";
 
-/// A model that could not be loaded is tried again after this time: the disk may have been busy.
+/// Delay before retrying a version that failed to load. The cause may be transient, such as a busy disk.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// A new version is well when half of so many events were scored.
+/// Number of events on which a new version is evaluated. It is rejected if more than half fail, or more than half are
+/// late.
 const CHECKED_EVENTS: u64 = 50;
 
-/// How often that is looked at.
+/// Polling interval while a new version is being evaluated.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
-/// See the module.
+/// The loaded versions and the statistics of one configured model.
 pub struct Scorer {
-    /// As configured.
     pub config: Inference,
-    /// Its metrics.
     pub meter: Meter,
     runs: Mutex<Runs>,
     active: Slot,
@@ -49,14 +48,14 @@ pub struct Scorer {
 #[derive(Default)]
 struct Slot {
     worker: RwLock<Option<Arc<Worker>>>,
-    /// The version that was looked at last.
+    /// Result of the most recent attempt to load a version.
     seen: tokio::sync::Mutex<Option<Seen>>,
 }
 
-/// What became of a version.
+/// Result of an attempt to load a model version.
 struct Seen {
     version: u64,
-    /// When it failed, and why.
+    /// Time and reason of the failure, if the attempt failed.
     failed: Option<(Instant, String)>,
 }
 
@@ -73,7 +72,7 @@ impl Slot {
 }
 
 impl Scorer {
-    /// Nothing is loaded yet. `models`: the directory of all models.
+    /// Creates a scorer without loading anything. `models` is the directory that contains all models.
     pub fn new(config: &Inference, models: &Path, (open, believed): (Open, &Believed), meters: &Meters) -> Self {
         let setup =
             Setup { fields: Fields::new(config), batch_max: config.batch_max, alive: Arc::new(AtomicUsize::new(0)) };
@@ -90,17 +89,17 @@ impl Scorer {
         }
     }
 
-    /// Whether it scores events of this type.
+    /// Returns whether this model scores events of type `ty`.
     pub fn takes(&self, ty: &str) -> bool {
         self.config.types.iter().any(|pattern| matches(pattern, ty))
     }
 
-    /// The model in use.
     pub fn active(&self) -> Option<Arc<Worker>> {
         self.active.worker()
     }
 
-    /// The candidate, if it scores this event as well: the same for the same event, whenever it comes.
+    /// Returns the shadow worker if `event` is in the `shadow_share` sample. Sampling is deterministic, based on the
+    /// event's source and ID.
     pub fn shadow_for(&self, event: &Event) -> Option<Arc<Worker>> {
         let worker = self.shadow.worker()?;
         let mut hash = crc32fast::Hasher::new();
@@ -109,31 +108,34 @@ impl Scorer {
         (hash.finalize() % 100 < u32::from(self.config.shadow_share)).then_some(worker)
     }
 
-    /// What its versions said of one event.
+    /// Records the results of both versions for one event.
     pub fn count(&self, active: Option<Ran>, shadow: Option<Ran>, above: Option<f32>) {
         self.runs.lock().unwrap_or_else(PoisonError::into_inner).count(active, shadow, above);
     }
 
-    /// How its versions do; `None`: there is none.
+    /// Returns the statistics of the loaded versions, or `None` if none is loaded.
     pub fn scores(&self) -> Option<Scores> {
         let [active, shadow] = [&self.active, &self.shadow].map(|slot| slot.worker().map(|worker| worker.version));
         let runs = *self.runs.lock().unwrap_or_else(PoisonError::into_inner);
         (active.is_some() || shadow.is_some()).then(|| runs.of(active, shadow))
     }
 
-    /// Looks where the links lead, and loads what is new. The version before scores until that is done, and when it fails.
+    /// Reads the symlinks and loads any new version. The previous version keeps scoring during the load, and stays if
+    /// the load fails.
     pub async fn look(&self) {
         self.look_at(CURRENT, &self.active, &self.meter.active).await;
         self.look_at(SHADOW, &self.shadow, &self.meter.shadow).await;
     }
 
-    /// That `version` is in use, loads it if it is not yet, and watches how it does with the events that come, for as
-    /// long as is said. The error says why it should not be used; without any event nothing speaks against it.
+    /// Loads `version` if necessary, checks that it is active, and observes it on incoming events for at most
+    /// `watched`.
+    ///
+    /// The error explains why the version should not be used. The check passes if no events arrive.
     pub async fn check(&self, version: u64, watched: Duration) -> Result<(), String> {
         self.check_in(&self.active, version, watched).await
     }
 
-    /// The same of the candidate.
+    /// Like [`Scorer::check`], but for the shadow version.
     pub async fn check_shadow(&self, version: u64, watched: Duration) -> Result<(), String> {
         self.check_in(&self.shadow, version, watched).await
     }
@@ -145,7 +147,7 @@ impl Scorer {
             return Err(reason);
         }
         let Some(worker) = slot.worker().filter(|worker| worker.version == version) else {
-            return Err(format!("version {version} is not proven, or not the one that the link leads to"));
+            return Err(format!("model version {version} is not verified, or the model's symlink points to another version"));
         };
         let begun = Instant::now();
         loop {
@@ -153,11 +155,12 @@ impl Scorer {
             let all = scored + failed + late;
             if all >= CHECKED_EVENTS || begun.elapsed() >= watched {
                 return match () {
-                    () if failed * 2 > all => Err(format!("no finite score for {failed} of its first {all} events")),
+                    () if failed * 2 > all => Err(format!("the model returned no finite score for {failed} of its first {all} events")),
                     () if late * 2 > all => {
                         let max = self.config.latency_max.as_millis();
                         Err(format!(
-                            "no score within {max} ms (inference.latency_max) for {late} of its first {all} events"
+                            "the model returned no score within {max} ms (inference.latency_max) for {late} of its \
+                             first {all} events"
                         ))
                     }
                     () => Ok(()),
@@ -171,7 +174,7 @@ impl Scorer {
         let mut seen = slot.seen.lock().await;
         let Some(version) = self.leads_to(link).await else {
             if seen.take().is_some() {
-                tracing::info!(model = self.config.model, link, "no model any more");
+                tracing::info!(model = self.config.model, link, "unloaded the model because its symlink was removed");
                 slot.set(None, meter);
             }
             return;
@@ -179,7 +182,7 @@ impl Scorer {
         let done = |seen: &Seen| {
             seen.version == version && seen.failed.as_ref().is_none_or(|(at, _)| at.elapsed() < AGAIN_AFTER)
         };
-        // One that is not proven yet is looked at again.
+        // An unverified version is checked again at the next poll.
         if seen.as_ref().is_some_and(done) || !self.is_proven(version) {
             return;
         }
@@ -196,8 +199,8 @@ impl Scorer {
                     version,
                     link,
                     reason,
-                    goes_on_with = before,
-                    "a model is not used"
+                    still_loaded = before,
+                    "cannot load the model version"
                 );
                 meter.load_failures.inc();
                 *seen = Some(Seen { version, failed: Some((Instant::now(), reason)) });
@@ -215,7 +218,7 @@ impl Scorer {
         self.believed.get().is_some_and(|proofs| proofs.is_proven(&self.config.model, version))
     }
 
-    /// Whether what the links lead to was looked at.
+    /// Returns whether a load has been attempted for the current targets of both symlinks.
     pub async fn is_settled(&self) -> bool {
         for (link, slot) in [(CURRENT, &self.active), (SHADOW, &self.shadow)] {
             let seen = slot.seen.lock().await.as_ref().map(|seen| seen.version);
@@ -236,7 +239,7 @@ impl Scorer {
         let (open, believed, model) = (self.open, self.believed.clone(), self.config.model.clone());
         let load = Box::new(move || {
             let bytes = engine::read(&path)?;
-            let proofs = believed.get().ok_or("nothing is proven")?;
+            let proofs = believed.get().ok_or("no model verifier is installed yet")?;
             proofs.check(&model, version, &bytes)?;
             open(&bytes, &shape)
         });

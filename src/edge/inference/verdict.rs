@@ -1,4 +1,4 @@
-//! From a score to what an event says of it: its attributes, and an alarm of its own. [pure]
+//! Writes scores into events as attributes, and builds alarm events. [pure]
 
 use bytes::Bytes;
 use serde_json::json;
@@ -7,20 +7,18 @@ use tidegate_common::event::content::Content;
 pub use tidegate_common::event::content::{MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE};
 use tidegate_common::event::{EXTENSIONS_MAX, Event, record, trace};
 
-/// All of them: nobody but the gateway sets them where it scores.
+/// Attributes that only the gateway may set on events that it scores.
 const OURS: [&str; 4] = [MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE];
 
-/// Bytes of an alarm's id: as hard to meet by chance as a UUID.
+/// Length of an alarm ID in bytes. Collisions are as unlikely as with a UUID.
 const ID_BYTES: usize = 16;
 
-/// What a model says of an event.
+/// A score together with the model version that produced it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Score<'a> {
-    /// Its name.
     pub model: &'a str,
-    /// Its version.
     pub version: u64,
-    /// Finite.
+    /// Always a finite number.
     pub score: f32,
 }
 
@@ -30,13 +28,15 @@ impl Score<'_> {
     }
 }
 
-/// Takes away what a sender says in our words.
+/// Removes any score attributes that the sender has set.
 pub fn strip(event: &mut Event) {
     event.extensions.retain(|(name, _)| !OURS.contains(&name.as_str()));
 }
 
-/// Writes the scores into the event. `false`: they do not fit into it, which may have at most `bytes_max` as a record; it is
-/// as it was.
+/// Adds the scores to `event` as extension attributes.
+///
+/// Returns `false` and leaves the event unchanged if it would have too many attributes, or its record would exceed
+/// `bytes_max`.
 pub fn write(event: &mut Event, active: Option<Score<'_>>, shadow: Option<Score<'_>>, bytes_max: u64) -> bool {
     let before = event.extensions.len();
     let named = [(active, MODEL, SCORE), (shadow, SHADOW_MODEL, SHADOW_SCORE)];
@@ -52,8 +52,10 @@ pub fn write(event: &mut Event, active: Option<Score<'_>>, shadow: Option<Score<
     fits
 }
 
-/// The alarm of a score that is above `above`. Its id is the same whenever the same event is scored by a model of this name:
-/// a sender that repeats an event makes no second alarm.
+/// Builds the alarm event for a score that exceeds the threshold `above`.
+///
+/// Its ID and source depend only on the scored event and the model name, so a repeated event does not cause a second
+/// alarm.
 pub fn alarm(node: &str, ty: &str, event: &Event, score: Score<'_>, above: f64) -> Event {
     let mut hash = blake3::Hasher::new();
     Content::of(event).feed(|part| {
@@ -74,7 +76,7 @@ pub fn alarm(node: &str, ty: &str, event: &Event, score: Score<'_>, above: f64) 
         time_is_ours: event.time_is_ours,
         datacontenttype: Some("application/json".to_owned()),
         dataschema: None,
-        // It belongs to the same trace.
+        // The alarm belongs to the same trace as the scored event.
         extensions: event.extensions.iter().filter(|(name, _)| trace::is_ours(name)).cloned().collect(),
         data: Bytes::from(data.to_string()),
     };
@@ -139,7 +141,7 @@ mod tests {
         assert_eq!(first.source, "/nodes/press-7/models/a");
         assert_eq!(of(&sample("1"), 4).id, first.id);
         assert_ne!(of(&sample("2"), 3).id, first.id);
-        // "ab" + "c" is not "a" + "bc".
+        // "ab" + "c" must not collide with "a" + "bc".
         let named = |source: &str, id: &str| Event { source: source.into(), ..sample(id) };
         assert_ne!(of(&named("ab", "c"), 3).id, of(&named("a", "bc"), 3).id);
         let data: serde_json::Value = serde_json::from_slice(&first.data).unwrap();

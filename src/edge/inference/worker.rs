@@ -1,7 +1,7 @@
-//! One loaded model on a thread of its own: events wait in its queue, and a stuck model holds up nothing else.
+//! Runs one loaded model version on a dedicated thread with its own queue, so that a stuck model blocks nothing else.
 //!
-//! A switch to another version starts another worker; when that is ready it takes the place of this one, which answers what
-//! it still has and ends. So each event that was asked about is answered by the one or by the other.
+//! A version switch starts a new worker, which replaces the old one when it is ready. The old worker finishes its queue
+//! and exits, so every submitted event is handled by one of the two.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,57 +18,55 @@ use super::failure::Failure;
 use super::fields::Fields;
 use tidegate_common::sys::tasks::{panic_message, thread};
 
-/// Most jobs that wait for one model, of one event or of many: a second's worth for a model of a millisecond. What they hold
-/// in memory is the events', which have a limit of their own.
+/// Maximum number of queued jobs per worker: one second of work for a model that takes 1 ms. The memory of the queued
+/// events is limited separately.
 const QUEUE_MAX: usize = 1024;
 
-/// Most threads of one configured model: the active one, the candidate, their successors, and some that are stuck.
+/// Maximum number of threads per configured model: the active and shadow versions, their replacements, and a few stuck
+/// ones.
 const WORKERS_MAX: usize = 6;
 
-/// Time to load a model and to run it once.
+/// Timeout for loading a model and running its warm-up.
 const LOAD_MAX: Duration = Duration::from_secs(30);
 
-/// Makes the engine, on the worker's thread.
+/// Closure that creates the engine. It runs on the worker's thread.
 pub type Loader = Box<dyn FnOnce() -> Result<Box<dyn Engine>, String> + Send>;
 
-/// What becomes of an event.
+/// The score of one event, or the reason why there is none.
 pub type Outcome = Result<f32, Failure>;
 
-/// A model that scores. Its thread ends when nobody has it any more.
+/// Handle to the thread that runs one model version. The thread exits when the last handle is dropped.
 pub struct Worker {
-    /// Its version.
     pub version: u64,
     queue: SyncSender<Job>,
     breaker: Mutex<Breaker>,
     tally: Mutex<Tally>,
 }
 
-/// How a model has done so far, in events that it was asked about.
+/// Counts of the events submitted to a worker, by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
-    /// Scored.
     pub scored: u64,
-    /// It failed on them, or said NaN or infinity.
+    /// Events for which the model failed, or returned NaN or infinity.
     pub failed: u64,
-    /// Not in time.
+    /// Events that were not scored before their deadline.
     pub late: u64,
 }
 
-/// What a worker needs to know besides its model.
+/// Settings shared by all workers of one configured model.
 #[derive(Clone)]
 pub struct Setup {
-    /// The columns.
     pub fields: Fields,
-    /// Most rows in one run.
+    /// Maximum number of rows per model run.
     pub batch_max: usize,
-    /// How many threads there are for this configured model.
+    /// Number of running worker threads for this model.
     pub alive: Arc<AtomicUsize>,
 }
 
-/// Counts a thread for as long as it lives.
+/// Counts a worker thread until it is dropped.
 struct Alive(Arc<AtomicUsize>);
 
-/// Events of one request or packet.
+/// The event payloads of one HTTP request or MQTT packet, queued for scoring.
 struct Job {
     rows: Vec<Bytes>,
     deadline: Instant,
@@ -76,7 +74,7 @@ struct Job {
     done: oneshot::Sender<()>,
 }
 
-/// Scores that are being made.
+/// Handle for awaiting the scores of a queued job.
 pub struct Answer {
     worker: Arc<Worker>,
     asked: Asked,
@@ -87,11 +85,11 @@ pub struct Answer {
 }
 
 impl Worker {
-    /// Loads a model and runs it once on a row of zeros, on a new thread. Dropping the future gives it up: the thread ends
-    /// when it notices.
+    /// Spawns a thread that loads the model and warms it up on rows of zeros. If the future is dropped, the thread
+    /// exits once loading ends.
     pub async fn start(version: u64, load: Loader, setup: Setup) -> Result<Arc<Self>, String> {
         let alive = Alive::new(&setup.alive)
-            .ok_or("earlier versions of the model hang and do not end; restart the gateway to be rid of them")?;
+            .ok_or("too many threads of earlier model versions are stuck; restart the gateway")?;
         let (queue, jobs) = sync_channel(QUEUE_MAX);
         let (ready, is_ready) = oneshot::channel();
         let run = move || {
@@ -110,12 +108,12 @@ impl Worker {
         match tokio::time::timeout(LOAD_MAX, is_ready).await {
             Ok(Ok(Ok(()))) => Ok(Arc::new(Self { version, queue, breaker: Mutex::default(), tally: Mutex::default() })),
             Ok(Ok(Err(reason))) => Err(reason),
-            Ok(Err(_)) => Err("the thread ended while it loaded the model".to_owned()),
-            Err(_) => Err(format!("it was not loaded and run within {} s", LOAD_MAX.as_secs())),
+            Ok(Err(_)) => Err("the worker thread exited while loading the model".to_owned()),
+            Err(_) => Err(format!("the model did not finish loading and warming up within {} s", LOAD_MAX.as_secs())),
         }
     }
 
-    /// Asks for the scores of events with this data, until `deadline`.
+    /// Queues event payloads for scoring. Rows that are not scored by `deadline` count as late.
     pub fn ask(self: &Arc<Self>, rows: Vec<Bytes>, now: Instant, deadline: Instant) -> Result<Answer, Failure> {
         let asked = self.breaker().ask(now).ok_or(Failure::Resting)?;
         let count = rows.len();
@@ -124,7 +122,7 @@ impl Worker {
         let job = Job { rows, deadline, outcomes: outcomes.clone(), done };
         match self.queue.try_send(job) {
             Ok(()) => Ok(Answer { worker: self.clone(), asked, count, deadline, outcomes, done: is_done }),
-            // It is stuck, or cannot keep up for the length of its queue.
+            // The model is stuck or cannot keep up, so count this as a late result.
             Err(TrySendError::Full(_)) => {
                 self.breaker().told(asked, false, now);
                 Err(Failure::Busy)
@@ -133,7 +131,6 @@ impl Worker {
         }
     }
 
-    /// How it has done so far.
     pub fn tally(&self) -> Tally {
         *self.tally.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -145,7 +142,7 @@ impl Worker {
                 Ok(_) => tally.scored += 1,
                 Err(Failure::Model | Failure::NotFinite) => tally.failed += 1,
                 Err(Failure::Late) => tally.late += 1,
-                // That is the event's fault.
+                // The remaining failures are caused by the event, not the model.
                 Err(_) => {}
             }
         }
@@ -157,9 +154,10 @@ impl Worker {
 }
 
 impl Answer {
-    /// What there is by the deadline, for each event. `true`: it was too late for some, and the model now rests.
+    /// Waits until the job is done or its deadline passes. Returns one outcome per event, and whether late results
+    /// opened the circuit breaker.
     pub async fn outcomes(self) -> (Vec<Outcome>, bool) {
-        // Whatever ends the waiting: what there is says how it went.
+        // However the wait ends, the outcomes stored so far are the result.
         let _ = tokio::time::timeout_at(self.deadline.into(), self.done).await;
         let mut outcomes = std::mem::take(&mut *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner));
         outcomes.resize(self.count, None);
@@ -185,13 +183,13 @@ impl Drop for Alive {
     }
 }
 
-/// A panic is an error like any other.
+/// Runs `work` and converts a panic into an error.
 fn contained<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work))
-        .unwrap_or_else(|panic| Err(format!("it panicked: {}", panic_message(panic.as_ref()))))
+        .unwrap_or_else(|panic| Err(format!("the model panicked: {}", panic_message(panic.as_ref()))))
 }
 
-/// A model that does not even take zeros is of no use. What it says of them does not matter.
+/// Runs the model on rows of zeros to reject one that cannot run at all. The scores are ignored.
 fn try_out(mut engine: Box<dyn Engine>, columns: usize) -> Result<Box<dyn Engine>, String> {
     for count in [1, 2] {
         engine::run(engine.as_mut(), &vec![0.0; columns * count], count)?;
@@ -211,13 +209,13 @@ fn serve(mut engine: Box<dyn Engine>, jobs: &Receiver<Job>, setup: &Setup) {
         }
         score(engine.as_mut(), &batch, setup);
         for job in batch {
-            // Who does not wait any more has taken what there was.
+            // Sending fails if the caller timed out and has already taken the partial results.
             let _ = job.done.send(());
         }
     }
 }
 
-/// Where a row's outcome belongs.
+/// Location in a job where the outcome of one row is stored.
 struct Place<'j> {
     job: &'j Job,
     at: usize,
@@ -268,7 +266,7 @@ fn run(engine: &mut dyn Engine, rows: &[f32], places: &[Place<'_>], setup: &Setu
             tracing::debug!(reason, "the model failed on an event");
             places.iter().for_each(|place| place.settle(Err(Failure::Model)));
         }
-        // One of them may spoil it for the others.
+        // One bad row may have failed the whole batch, so retry the rows individually.
         Err(_) => {
             for (place, row) in places.iter().zip(rows.chunks(setup.fields.columns())) {
                 if Instant::now() < place.job.deadline {

@@ -1,23 +1,24 @@
-//! Which devices were heard since the start, how often and when last: for people who ask whether a device gets through.
+//! Tracks which devices have sent events since startup, how many and when, so that operators can check that a device
+//! gets through.
 //!
-//! Every event passes here, so it costs a look into a table behind one of [`SHARDS`] locks, and memory is bounded: beyond
-//! [`DEVICES_MAX`] names those that were heard longest ago are forgotten.
+//! Every event is recorded here, at the cost of one hash table lookup behind one of [`SHARDS`] locks. Memory is
+//! bounded: beyond [`DEVICES_MAX`] names, the devices that have been silent longest are evicted.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Tables, each behind a lock of its own.
+/// Number of hash tables. Each has its own lock, to reduce contention.
 const SHARDS: usize = 16;
 
-/// Most names: as many as a person pages through, half a megabyte when they are short.
+/// Maximum number of tracked devices: about as many as a person can page through, and half a megabyte with short names.
 pub const DEVICES_MAX: usize = 4096;
 
-/// Longest name that is remembered: one that is longer is an address, and would take the room of many.
+/// Maximum length of a tracked device name, in bytes. Longer names are usually URLs and would use too much memory.
 const NAME_BYTES_MAX: usize = 256;
 
-/// The table. Cheap to clone.
+/// Event count and last-seen time of each device. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Heard(Arc<Inner>);
 
@@ -34,14 +35,14 @@ struct Entry {
     last: Duration,
 }
 
-/// A device that was heard.
+/// Snapshot of one device's activity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
-    /// Its name: the subject of its events, or their source where they have none.
+    /// The subject of the device's events, or their source if they have no subject.
     pub name: String,
-    /// Events since the start, refused ones included.
+    /// Number of events since startup, including rejected ones.
     pub events: u64,
-    /// Since the last one.
+    /// Time since the device's last event.
     pub ago: Duration,
 }
 
@@ -53,7 +54,7 @@ impl Default for Heard {
 }
 
 impl Heard {
-    /// An event of `name` came in.
+    /// Records one event from the device `name`.
     pub fn note(&self, name: &str) {
         if name.len() > NAME_BYTES_MAX {
             return self.0.is_cut.store(true, Ordering::Relaxed);
@@ -71,7 +72,7 @@ impl Heard {
         shard.insert(name.into(), Entry { events: 1, last });
     }
 
-    /// All that are remembered, by name.
+    /// Returns all tracked devices, sorted by name.
     pub fn all(&self) -> Vec<Device> {
         let now = self.0.started.elapsed();
         let mut all = Vec::new();
@@ -86,7 +87,7 @@ impl Heard {
         all
     }
 
-    /// Whether there were more than are remembered.
+    /// Returns `true` if a device was evicted or skipped, so that the list is incomplete.
     pub fn is_cut(&self) -> bool {
         self.0.is_cut.load(Ordering::Relaxed)
     }
@@ -96,12 +97,14 @@ impl Heard {
     }
 }
 
-/// Names of one place differ at their end, if anywhere: press-1, press-2.
+/// Hashes the length and the last four bytes, because device names at one site usually differ at the end (press-1,
+/// press-2).
 fn shard_of(name: &str) -> usize {
     name.bytes().rev().take(4).fold(name.len(), |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)))
 }
 
-/// Makes room for many at once: who floods the table with new names pays for one sort in so many of them.
+/// Evicts the least recently seen quarter of a shard. Evicting in bulk amortizes the cost if a client floods the table
+/// with new names.
 fn forget_quarter(shard: &mut HashMap<Box<str>, Entry>) {
     let mut ages: Vec<Duration> = shard.values().map(|entry| entry.last).collect();
     let quarter = ages.len() / 4;

@@ -1,6 +1,8 @@
-//! The way in: a request or packet becomes events, the events go to the outbox, and only its receipt is answered.
+//! Turns HTTP requests and MQTT packets into events, appends them to the outbox, and acknowledges them once they are on
+//! disk.
 //!
-//! Architecture invariant: nothing here knows Pulsar or the uplink; a gateway without a cloud answers the same.
+//! Architecture invariant: ingest does not depend on Pulsar or the uplink, so a gateway responds the same way without a
+//! cloud.
 
 pub mod bridge;
 pub mod dapr;

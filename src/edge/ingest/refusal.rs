@@ -1,108 +1,96 @@
-//! Why a request was not taken: one table of every reason, its status and what the sender should do. [pure]
+//! Defines the reasons for rejecting a request, each with its HTTP status and advice for the sender. [pure]
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use tidegate_storage::outbox::AppendError;
 
-/// A reason, stable for programs: its slug is the problem document's `type` and the metric's label.
+/// The reason for a rejection. Its slug is stable, and is used as the problem document's `type` and as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// The head, the query or a header does not make sense.
+    /// The request line, the query string or a header is invalid.
     BadRequest,
-    /// The body is not what its type says: bad JSON, cut short, bad compression.
+    /// The body is truncated, is invalid JSON, or cannot be decompressed.
     MalformedBody,
-    /// One event breaks a rule of CloudEvents or one of our limits on attributes.
+    /// An event violates the CloudEvents specification or one of Tidegate's attribute limits.
     InvalidEvent,
-    /// No credential, or a wrong one.
+    /// The credentials are missing or wrong.
     Unauthorized,
-    /// Known, and not allowed.
+    /// The client is authenticated but lacks permission.
     Forbidden,
-    /// The address has shown too many wrong credentials.
+    /// Too many failed logins came from the client's address.
     LockedOut,
-    /// The device's quota is used up.
     QuotaExceeded,
-    /// The device has as many connections as it may.
+    /// The device has reached its connection limit.
     TooManyConnections,
-    /// Too many passwords wait to be checked.
+    /// The queue of pending password checks is full.
     TooManyLogins,
-    /// An event names another device than the path.
+    /// An event's subject differs from the device in the URL path.
     SubjectMismatch,
-    /// The events of one request belong to more than one lane.
+    /// The events of one request belong to different lanes.
     MixedLanes,
-    /// No such path.
     NotFound,
-    /// The path exists, the method does not.
     MethodNotAllowed,
-    /// The body did not arrive in time.
     BodyTimeout,
-    /// More bytes than the limit, as sent.
+    /// The body exceeds the size limit before decompression.
     BodyTooLarge,
-    /// More bytes than the limit after decompression.
+    /// The body exceeds the size limit after decompression.
     InflatedTooLarge,
-    /// More events in one request than the limit.
     TooManyEvents,
-    /// One event is larger than the outbox takes.
+    /// An event exceeds `outbox.max_event`.
     EventTooLarge,
-    /// The `Content-Type` is not one that is taken.
     UnsupportedMediaType,
-    /// The `Content-Encoding` is not one that is taken.
     UnsupportedEncoding,
-    /// Another command has the id.
+    /// A different command already has this ID.
     IdConflict,
-    /// The command is over.
+    /// The command has already finished.
     CommandOver,
-    /// A device's configuration is not the one that the request names.
+    /// The device's configuration does not match the request's `If-Match` header.
     PreconditionFailed,
-    /// A command or configuration is too large.
     CommandTooLarge,
-    /// Too many commands wait for the device.
+    /// The device's command queue is full.
     TooManyCommands,
-    /// Too much waits for all devices together.
+    /// The size limit for the commands of all devices is reached.
     CommandsFull,
-    /// A key holds another value than its writer thinks.
+    /// The ETag in the request does not match the key's current value.
     EtagMismatch,
-    /// A value, or a transaction, is too large.
+    /// A state value or transaction exceeds its size limit.
     ValueTooLarge,
-    /// Programs keep as much as they may.
+    /// The state store is full.
     StateFull,
-    /// Too many wait for commands at once.
+    /// Too many clients are waiting for commands by long poll or event stream.
     TooManyListeners,
-    /// Too many events wait for the disk.
+    /// Too many events are waiting to be written to disk.
     Busy,
-    /// Too many bodies are in memory at once.
+    /// The memory budget for request bodies is exhausted.
     MemoryFull,
-    /// The lane's budget or the disk is full.
+    /// The lane's disk budget or the disk itself is full.
     OutboxFull,
-    /// The disk refused.
+    /// A disk write or sync failed.
     DiskFailed,
-    /// The disk did not answer in time; the events may still be stored.
+    /// The disk write timed out. The events may still be stored.
     DiskSlow,
-    /// The gateway is going down.
     ShuttingDown,
-    /// Not ready to take events.
     NotReady,
-    /// A call of Dapr's that is not here.
+    /// The gateway does not implement this Dapr call.
     NotSupported,
-    /// A defect of ours.
+    /// A bug in the gateway.
     Internal,
 }
 
-/// What the table says of a [`Kind`].
+/// The HTTP status, slug, title and retry delay of a [`RejectionKind`].
 #[derive(Clone, Copy, Debug)]
 pub struct Facts {
-    /// HTTP status.
     pub status: u16,
-    /// Last part of the problem's `type`; never changes once published.
+    /// Last segment of the problem document's `type`. Never changes once published.
     pub slug: &'static str,
-    /// The problem's `title`.
     pub title: &'static str,
-    /// Seconds after which trying again makes sense.
+    /// Default value of the `Retry-After` header, in seconds.
     pub retry_after_s: Option<u32>,
 }
 
 impl Kind {
-    /// Every reason, for metrics that exist before their first event.
+    /// All rejection kinds, used to initialize their counters to zero.
     pub const ALL: [Self; 39] = [
         Self::BadRequest,
         Self::MalformedBody,
@@ -145,64 +133,64 @@ impl Kind {
         Self::Internal,
     ];
 
-    /// The table.
     pub const fn facts(self) -> Facts {
         let (status, slug, title, retry_after_s) = match self {
-            Self::BadRequest => (400, "bad-request", "The request does not make sense", None),
-            Self::MalformedBody => (400, "malformed-body", "The body is not what its type says", None),
+            Self::BadRequest => (400, "bad-request", "The request is invalid", None),
+            Self::MalformedBody => (400, "malformed-body", "The body does not match its content type", None),
             Self::InvalidEvent => (400, "invalid-event", "An event is not valid", None),
-            Self::Unauthorized => (401, "unauthorized", "A right credential is needed", None),
-            Self::Forbidden => (403, "forbidden", "This is not allowed", None),
-            Self::LockedOut => (429, "locked-out", "Too many wrong credentials came from this address", Some(1)),
-            Self::QuotaExceeded => (429, "quota-exceeded", "The quota is used up", Some(1)),
-            // Its other connections end when their idle time is over: `http.header_timeout` and a quarter.
+            Self::Unauthorized => (401, "unauthorized", "Valid credentials are required", None),
+            Self::Forbidden => (403, "forbidden", "Permission denied", None),
+            Self::LockedOut => (429, "locked-out", "Too many failed logins from this address", Some(1)),
+            Self::QuotaExceeded => (429, "quota-exceeded", "The quota is exceeded", Some(1)),
+            // The device's idle connections are closed after 1.25 times `http.header_timeout`.
             Self::TooManyConnections => (429, "too-many-connections", "The device has too many connections", Some(13)),
-            Self::TooManyLogins => (503, "too-many-logins", "Too many logins at once", Some(5)),
-            Self::SubjectMismatch => (400, "subject-mismatch", "An event names another device than the path", None),
+            Self::TooManyLogins => (503, "too-many-logins", "Too many concurrent logins", Some(5)),
+            Self::SubjectMismatch => (400, "subject-mismatch", "An event's subject differs from the device in the path", None),
             Self::MixedLanes => (400, "mixed-lanes", "The events belong to more than one lane", None),
-            Self::NotFound => (404, "not-found", "There is nothing at this path", None),
-            Self::MethodNotAllowed => (405, "method-not-allowed", "The path does not take this method", None),
+            Self::NotFound => (404, "not-found", "The resource was not found", None),
+            Self::MethodNotAllowed => (405, "method-not-allowed", "The method is not allowed for this path", None),
             Self::BodyTimeout => (408, "body-timeout", "The body did not arrive in time", None),
             Self::BodyTooLarge => (413, "body-too-large", "The body is too large", None),
             Self::InflatedTooLarge => (413, "inflated-too-large", "The body is too large once decompressed", None),
             Self::TooManyEvents => (413, "too-many-events", "Too many events in one request", None),
             Self::EventTooLarge => (413, "event-too-large", "An event is too large", None),
-            Self::UnsupportedMediaType => (415, "unsupported-media-type", "This content type is not taken", None),
-            Self::UnsupportedEncoding => (415, "unsupported-encoding", "This content encoding is not taken", None),
+            Self::UnsupportedMediaType => (415, "unsupported-media-type", "The content type is not supported", None),
+            Self::UnsupportedEncoding => (415, "unsupported-encoding", "The content encoding is not supported", None),
             Self::IdConflict => (409, "id-conflict", "Another command has this id", None),
-            Self::CommandOver => (409, "command-over", "The command is over", None),
-            Self::PreconditionFailed => (412, "precondition-failed", "It is not what the request expects", None),
+            Self::CommandOver => (409, "command-over", "The command has already finished", None),
+            Self::PreconditionFailed => (412, "precondition-failed", "The request's precondition failed", None),
             Self::CommandTooLarge => (413, "command-too-large", "The command or configuration is too large", None),
-            // Until a device that is away answers: minutes at best.
-            Self::TooManyCommands => (429, "too-many-commands", "Too many commands wait for the device", Some(60)),
-            Self::CommandsFull => (507, "commands-full", "Too much waits for all devices together", None),
-            Self::EtagMismatch => (409, "etag-mismatch", "The key holds another value", None),
+            // An offline device needs at least minutes to reconnect and respond.
+            Self::TooManyCommands => (429, "too-many-commands", "The device's command queue is full", Some(60)),
+            Self::CommandsFull => (507, "commands-full", "The command storage of the gateway is full", None),
+            Self::EtagMismatch => (409, "etag-mismatch", "The ETag does not match the stored value", None),
             Self::ValueTooLarge => (413, "value-too-large", "The value is too large", None),
-            Self::StateFull => (507, "state-full", "Programs keep as much as they may", None),
-            Self::TooManyListeners => (503, "too-many-listeners", "Too many wait for commands", Some(30)),
-            // The queue before the disk drains in commits of milliseconds: a second is plenty.
-            Self::Busy => (429, "busy", "Too many events wait for the disk", Some(1)),
-            Self::MemoryFull => (503, "memory-full", "Too many bodies are in memory", Some(1)),
-            // Space comes back when the uplink drains or an operator acts: not within seconds.
-            Self::OutboxFull => (503, "outbox-full", "The buffer on disk is full", Some(30)),
+            Self::StateFull => (507, "state-full", "The state store is full", None),
+            Self::TooManyListeners => (503, "too-many-listeners", "Too many clients are waiting for commands", Some(30)),
+            // A commit takes milliseconds, so the write queue drains well within a second.
+            Self::Busy => (429, "busy", "Too many events are waiting for the disk", Some(1)),
+            Self::MemoryFull => (503, "memory-full", "The memory for request bodies is exhausted", Some(1)),
+            // Space is freed only when the uplink catches up or an operator intervenes, which takes more than a few
+            // seconds.
+            Self::OutboxFull => (503, "outbox-full", "The outbox is full", Some(30)),
             Self::DiskFailed => (503, "disk-failed", "The disk failed", Some(5)),
-            Self::DiskSlow => (503, "disk-slow", "The disk did not answer in time", Some(5)),
+            Self::DiskSlow => (503, "disk-slow", "The disk write timed out", Some(5)),
             // A restart takes a few seconds.
             Self::ShuttingDown => (503, "shutting-down", "The gateway is shutting down", Some(5)),
-            Self::NotReady => (503, "not-ready", "The gateway does not take events now", Some(5)),
-            Self::NotSupported => (501, "not-supported", "This gateway does not have this call", None),
-            Self::Internal => (500, "internal", "The gateway has a defect", None),
+            Self::NotReady => (503, "not-ready", "The gateway is not ready to accept events", Some(5)),
+            Self::NotSupported => (501, "not-supported", "The gateway does not support this call", None),
+            Self::Internal => (500, "internal", "Internal error in the gateway", None),
         };
         Facts { status, slug, title, retry_after_s }
     }
 }
 
-/// Where in the body the trouble is.
+/// Position of the invalid item within a request body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Event of a JSON array, from 0.
+    /// Zero-based index into a JSON array.
     Index(usize),
-    /// Line of an NDJSON body, from 1.
+    /// One-based line number in an NDJSON body.
     Line(usize),
 }
 
@@ -215,34 +203,32 @@ impl std::fmt::Display for Place {
     }
 }
 
-/// A request that was not taken. Nothing of it is kept, unless `kind` says otherwise.
+/// The error for a rejected request. Nothing from the request is stored, unless `kind` documents otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct Refusal {
-    /// The reason.
     pub kind: Kind,
-    /// Which event, where there are several.
+    /// The event that caused the rejection, if the request has several.
     pub place: Option<Place>,
-    /// A sentence for the sender: what was wrong and the way out.
+    /// Message for the sender that describes the problem and the remedy.
     pub detail: Cow<'static, str>,
-    /// Seconds after which trying again makes sense, where it is known better than for all of this kind.
+    /// Overrides the default `Retry-After` of `kind`, in seconds.
     pub retry_after_s: Option<u64>,
 }
 
 impl Refusal {
-    /// A refusal of the whole request.
     pub fn new(kind: Kind, detail: impl Into<Cow<'static, str>>) -> Self {
         Self { kind, place: None, detail: detail.into(), retry_after_s: None }
     }
 
-    /// The same, to be tried again after `wait`.
+    /// Sets the retry delay to `wait`, rounded up to whole seconds.
     #[must_use]
     pub fn after(self, wait: Option<Duration>) -> Self {
         let seconds = wait.map(|wait| (wait.as_secs() + u64::from(wait.subsec_nanos() > 0)).max(1));
         Self { retry_after_s: seconds.or(self.retry_after_s), ..self }
     }
 
-    /// The same, about one event: the sentence begins with its place.
+    /// Attributes the rejection to one event, and prefixes the message with that event's position.
     #[must_use]
     pub fn at(self, place: Option<Place>) -> Self {
         match place {
@@ -256,19 +242,19 @@ impl From<AppendError> for Refusal {
     fn from(e: AppendError) -> Self {
         match &e {
             AppendError::Full { .. } | AppendError::OverShare { .. } => {
-                Self::new(Kind::OutboxFull, format!("{e}; nothing was stored, send it again later"))
+                Self::new(Kind::OutboxFull, format!("{e}; nothing was stored, retry later"))
             }
             AppendError::Busy { .. } => {
-                Self::new(Kind::Busy, format!("{e}; nothing was stored, send it again in a moment"))
+                Self::new(Kind::Busy, format!("{e}; nothing was stored, retry shortly"))
             }
             AppendError::TooLarge { .. } => {
-                Self::new(Kind::EventTooLarge, format!("{e}; split it, or raise outbox.max_event"))
+                Self::new(Kind::EventTooLarge, format!("{e}; split the event, or raise outbox.max_event"))
             }
             AppendError::Disk { .. } => Self::new(
                 Kind::DiskFailed,
                 format!("{e}; the events are not acknowledged, send them again with the same ids"),
             ),
-            AppendError::Closed => Self::new(Kind::ShuttingDown, format!("{e}; send it again when it is back")),
+            AppendError::Closed => Self::new(Kind::ShuttingDown, format!("{e}; retry after the gateway has restarted")),
         }
     }
 }

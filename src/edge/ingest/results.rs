@@ -1,4 +1,4 @@
-//! How commands ended, on its way into the outbox like any other event.
+//! Stores command results in the outbox as ordinary events.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;

@@ -1,4 +1,4 @@
-//! Which lane an event goes to: the first whose patterns match its type; the last one takes the rest.
+//! Routes each event to the first lane whose patterns match its type. The last lane receives all other events.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -7,18 +7,15 @@ use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Lane;
 use tidegate_storage::outbox::{Outbox, Writer};
 
-/// Why lanes cannot be routed to.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum RouterError {
-    /// The configuration has no lane at all.
-    #[error("no lane is configured; write at least one [[lane]] with a name")]
+    #[error("no lane is configured; add at least one [[lane]] with a name")]
     NoLane,
-    /// The outbox was opened with other lanes.
-    #[error("the outbox has no lane {0:?}: it was opened with another configuration")]
+    #[error("the outbox has no lane {0:?} because it was opened with a different configuration")]
     Unknown(String),
 }
 
-/// The lanes as they are configured now. All clones see a change. Cheap to clone.
+/// Handle to the current routing table. Cheap to clone, and all clones see updates.
 #[derive(Clone)]
 pub struct Router {
     table: Arc<RwLock<Arc<Table>>>,
@@ -26,30 +23,30 @@ pub struct Router {
 }
 
 impl Router {
-    /// Pairs every configured lane with its writer.
+    /// Pairs every configured lane with its outbox writer.
     pub fn new(lanes: &[Lane], outbox: &Outbox) -> Result<Self, RouterError> {
         let table = Arc::new(RwLock::new(Arc::new(Table::new(lanes, outbox)?)));
         Ok(Self { table, heard: Heard::default() })
     }
 
-    /// From here on these lanes; what was looked up before goes where it was to go.
+    /// Replaces the routing table. Callers that already hold the old table keep using it.
     pub fn set(&self, lanes: &[Lane], outbox: &Outbox) -> Result<(), RouterError> {
         *self.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(Table::new(lanes, outbox)?);
         Ok(())
     }
 
-    /// Whose events come by. Every way in notes them here.
+    /// Returns the device activity table, in which every ingest protocol records its events.
     pub fn heard(&self) -> &Heard {
         &self.heard
     }
 
-    /// The lanes at this moment: one look for everything that belongs together.
+    /// Returns a snapshot of the routing table. Use one snapshot for all events that belong together.
     pub fn table(&self) -> Arc<Table> {
         self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// The lanes in the order of the configuration, each with its way in. Never empty.
+/// The lanes in configuration order, each with its outbox writer. Never empty.
 #[derive(Clone)]
 pub struct Table {
     matching: Vec<(Vec<String>, Writer)>,
@@ -64,17 +61,16 @@ impl Table {
         Ok(Self { matching, rest: writer(last)? })
     }
 
-    /// The lane of this name.
     pub fn lane_named(&self, name: &str) -> Option<&Writer> {
         self.matching.iter().map(|(_, writer)| writer).chain([&self.rest]).find(|writer| writer.lane() == name)
     }
 
-    /// The lane for an event of type `ty`, unless its topic or mapping has named one.
+    /// Returns the lane `named` by a topic or mapping if it exists, otherwise the lane for the event type `ty`.
     pub fn choose(&self, named: Option<&str>, ty: &str) -> &Writer {
         named.and_then(|name| self.lane_named(name)).unwrap_or_else(|| self.lane_for(ty))
     }
 
-    /// The lane for events of type `ty`.
+    /// Returns the first lane whose patterns match the event type `ty`, or the last lane.
     pub fn lane_for(&self, ty: &str) -> &Writer {
         self.matching
             .iter()

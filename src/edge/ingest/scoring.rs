@@ -1,4 +1,4 @@
-//! Where every way in meets the models: after an event is made, before it goes to its lane.
+//! Scores events with the inference models, after decoding and before they are appended to their lane.
 
 use std::future::Future;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use crate::inference::{Alarm, Inference};
 use tidegate_common::event::Event;
 use tidegate_storage::outbox::{AppendError, Batch};
 
-/// Longest time that an event waits for its alarm to be stored before it. Longer, and the disk hangs: the alarm is with it,
-/// and may still be stored.
+/// Maximum time an event waits for its alarm to be stored first. A longer wait means that the disk is stalled. The
+/// alarm is already queued by then and may still be stored.
 const ALARM_MAX: Duration = Duration::from_secs(1);
 
-/// While too much waits for the disk, an alarm is tried again this often, within [`ALARM_MAX`].
+/// Retry interval for an alarm while the outbox's write queue is full. Retries stop after [`ALARM_MAX`].
 const BUSY_RETRY: Duration = Duration::from_millis(5);
 
-/// The models, and the lanes for what they make. Cheap to clone.
+/// Scores events and stores the resulting alarms in their lanes. Cheap to clone.
 #[derive(Clone)]
 pub struct Scoring {
     inference: Inference,
@@ -25,18 +25,19 @@ pub struct Scoring {
 }
 
 impl Scoring {
-    /// Alarms go to the lanes that `router` has when they are made.
     pub fn new(inference: Inference, router: Router) -> Self {
         Self { inference, router }
     }
 
-    /// Whether an event of this type waits for a score. Nothing else needs to be asked for one that does not.
+    /// Returns `true` if a model scores events of type `ty`. Other events can skip scoring entirely.
     pub fn wants(&self, ty: &str) -> bool {
         self.inference.wants(ty)
     }
 
-    /// The events with their scores. Alarms are stored before, or an event whose acknowledgement was lost could go without
-    /// its alarm: whoever sends it again makes the same alarm, which is stored once.
+    /// Returns the events with their scores added.
+    ///
+    /// Alarms are stored first, because otherwise an event whose acknowledgment was lost could end up without its
+    /// alarm. A resent event produces the same alarm, which is deduplicated.
     pub async fn of(&self, events: Vec<Event>) -> Vec<Event> {
         if !events.iter().any(|event| self.wants(&event.ty)) {
             return events;
@@ -44,8 +45,9 @@ impl Scoring {
         self.finish(self.inference.begin(events)).await
     }
 
-    /// The batch with the scores of `asked`: events in it, with their places. The models are asked at once, alarms are stored
-    /// when the future is polled.
+    /// Scores the events in `asked`, each given with its index in `batch`, and returns the updated batch.
+    ///
+    /// Scoring starts immediately. Alarms are stored only when the future is polled.
     pub fn of_batch(&self, mut batch: Batch, asked: Vec<(usize, Event)>) -> impl Future<Output = Batch> + Send + use<> {
         let this = self.clone();
         let (places, events): (Vec<usize>, Vec<Event>) = asked.into_iter().unzip();
@@ -83,7 +85,8 @@ impl Scoring {
         }
         batches.retain(|(batch, _)| !batch.is_empty());
         for (batch, alarms) in batches {
-            // Not in time: the disk has it, and will say no to the event too if it must.
+            // A timeout is ignored: the alarm is already queued, and if the disk fails, the event's own append fails
+            // too.
             if let Ok(Err(e)) = tokio::time::timeout_at(give_up, append(batch, give_up)).await {
                 alarms.iter().for_each(|alarm| alarm.is_lost(&e.to_string()));
             }
@@ -95,7 +98,7 @@ async fn append(mut batch: Batch, give_up: Instant) -> Result<(), AppendError> {
     loop {
         match batch.submit() {
             Ok(receipt) => {
-                // The event that it is about waits for it, and then for others.
+                // Flush now, because the scored event waits for this commit and then for its own.
                 batch.hurry();
                 return receipt.await.map(drop);
             }

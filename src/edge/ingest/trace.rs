@@ -1,4 +1,4 @@
-//! The trace that a request or a message belongs to, written into its events.
+//! Copies the trace context of a request or MQTT message into its events.
 
 use hyper::header::HeaderMap;
 
@@ -6,7 +6,7 @@ use tidegate_common::event::Event;
 use tidegate_common::event::trace::{TRACEPARENT, TRACESTATE, TraceContext, says_something};
 use tidegate_common::observe::spans;
 
-/// What a request's headers say (W3C Trace Context §3).
+/// Parses the trace context from HTTP headers (W3C Trace Context §3).
 pub fn of_headers(headers: &HeaderMap) -> Option<TraceContext> {
     if !headers.contains_key(TRACEPARENT) {
         return None;
@@ -15,15 +15,16 @@ pub fn of_headers(headers: &HeaderMap) -> Option<TraceContext> {
     TraceContext::new(all(TRACEPARENT), all(TRACESTATE))
 }
 
-/// What the user properties of an MQTT 5.0 message say (W3C Trace Context: MQTT protocol).
+/// Parses the trace context from MQTT 5.0 user properties (W3C Trace Context: MQTT protocol).
 pub fn of_properties(user: &[(String, String)]) -> Option<TraceContext> {
     let all =
         |wanted: &'static str| user.iter().filter(move |(name, _)| name == wanted).map(|(_, value)| value.as_str());
     TraceContext::new(all(TRACEPARENT), all(TRACESTATE))
 }
 
-/// Writes it into each event that does not say its own, as long as it has room; without one some events get a trace of their own
-/// (`trace.sample`).
+/// Adds `context` to an event that has no trace context of its own, if the event stays within `bytes_max`.
+///
+/// Without a context, a sample of the events starts a new trace (`trace.sample`).
 pub fn give(context: Option<&TraceContext>, event: &mut Event, bytes_max: u64) {
     match context {
         Some(context) => context.give(event, bytes_max),

@@ -1,13 +1,14 @@
-//! What a gateway is to do about its models, and how far it is: what must survive the process. [pure]
+//! Persistent state machine for the models assigned to a gateway and the progress of each. [pure]
 //!
 //! ```text
 //! assigned ─► Fetch ──► Trial ──► Done          active, shadowing, off
-//!               │         └─────► Reverting ──► Over   reverted: the version before is in use again
-//!               └───────────────────────────► Over     refused
+//!               │         └─────► Reverting ──► Over   reverted: the previous version is active again
+//!               └───────────────────────────► Over     rejected
 //! ```
-//! A step is written to disk before anything acts on it, with what is to be reported of it; after a kill the same step is
-//! done again, but not for ever: it may be what ends the process ([`Desired::started`]). A version is never left half decided:
-//! an assignment that comes in the middle of a trial waits for its end.
+//! Each step is written to disk, together with its report, before anything acts on it. After a crash the step is
+//! repeated, but only a limited number of times, because it may be the cause of the crash
+//! ([`DesiredModels::record_startup`]). An assignment that arrives during a trial waits until the trial ends, so no
+//! version is left undecided.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -21,60 +22,61 @@ use tidegate_fleet::manifest::Name;
 use tidegate_fleet::number::Number;
 use tidegate_fleet::report::{ModelOutcome, What};
 
-/// Largest record, in bytes: [`WANTED_MAX`] entries twice, and the reports, each with two sentences.
+/// Maximum size of the encoded state in bytes: two lists of [`VERSIONS_MAX`] entries, plus the reports with their
+/// reason and detail texts.
 pub const RECORD_BYTES_MAX: usize = 512 * 1024;
 
-/// Entries that are remembered: those of assignments that do not list them any more stay as they are.
+/// Maximum number of tracked versions. This includes models that the latest assignment no longer lists, which stay
+/// unchanged.
 pub const WANTED_MAX: usize = 4 * MODELS_MAX;
 
-/// Reports that wait for the cloud; of more the oldest is forgotten. Each model has two for a version.
+/// Maximum number of unacknowledged reports, beyond which the oldest is dropped. Each model version produces two
+/// reports.
 pub const REPORTS_MAX: usize = 4 * MODELS_MAX;
 
-/// Longest reason and detail that is kept, in bytes: an error names paths and addresses.
+/// Maximum length of a stored reason or detail in bytes, with space for errors that include paths and addresses.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// How far an assigned version is.
+/// Progress of an assigned model version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Step {
-    /// It is to be had, and put to its use.
+    /// The version must be fetched and put into its assigned mode.
     Fetch,
-    /// It is here, and put to use until it is known to be well.
+    /// The version is on disk and is provisionally active until it passes its checks.
     Trial,
-    /// It is not well: the version before is to be in use again.
+    /// The version failed, and the previous version is being restored.
     Reverting {
-        /// A code for machines.
+        /// Machine-readable reason code.
         reason: String,
-        /// For people.
+        /// Human-readable explanation.
         detail: String,
     },
-    /// It is as assigned.
+    /// The version is in its assigned mode.
     Done,
-    /// It was refused, or taken back.
+    /// The version was rejected or reverted.
     Over,
 }
 
-/// An assigned version.
+/// An assigned model version and its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
-    /// As assigned.
     pub assigned: ModelAssigned,
-    /// By which assignment.
+    /// Number of the assignment that requested this version.
     pub number: Number,
-    /// How far it is.
     pub step: Step,
-    /// How often the process has started while it was being put to use, or out of it; records of versions before have none.
+    /// Number of process starts during this step. Absent in records written by older releases.
     #[serde(default)]
     pub starts: u8,
 }
 
 impl Wanted {
-    /// Which version it is.
+    /// Returns the model name and version number.
     pub fn version(&self) -> Version {
         (self.assigned.name.clone(), self.assigned.version)
     }
 
-    /// Whoever is told of this step seems to end the process each time.
+    /// Returns whether the process restarted so often during this step that the step itself probably crashes it.
     pub fn is_stuck(&self) -> bool {
         self.starts > STARTS_MAX
     }
@@ -84,23 +86,20 @@ impl Wanted {
     }
 }
 
-/// Something that the cloud has not acknowledged.
+/// A model report that the cloud has not acknowledged yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Told {
-    /// Grows with every one.
+    /// Sequence number of the report, which increases with every report.
     pub seq: u64,
-    /// The assignment's.
+    /// Number of the assignment that the report refers to.
     pub number: Number,
-    /// The model.
     pub name: Name,
-    /// Its version.
     pub version: u64,
-    /// What became of it.
     pub outcome: ModelOutcome,
-    /// See [`What::Model`].
+    /// Machine-readable reason code, as in [`ReportBody::Model`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// See [`What::Model`].
+    /// Human-readable explanation, as in [`ReportBody::Model`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
 }
@@ -120,17 +119,17 @@ impl std::convert::From<&Told> for What {
     }
 }
 
-/// An assignment that waits for the end of a trial.
+/// An assignment that is deferred until the current trial ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Next {
     at: Number,
     models: Vec<ModelAssigned>,
 }
 
-/// See the module.
+/// Durable state of all models assigned to this gateway, with the reports not yet acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Desired {
-    /// The newest assignment that was taken.
+    /// Number of the newest applied assignment.
     at: Number,
     next: Option<Next>,
     last_report: u64,
@@ -139,8 +138,10 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// Takes an assignment's models; `used` says which of them are in use as assigned. One that is not newer than the last
-    /// changes nothing. What it does not list stays as it is.
+    /// Applies the models of assignment `at`, unless it is not newer than the last one. Models that it does not list
+    /// stay unchanged.
+    ///
+    /// `used` returns whether a model is already in its assigned version and mode.
     pub fn assign(&mut self, at: Number, models: &[ModelAssigned], used: impl Fn(&ModelAssigned) -> bool) {
         if at <= self.next.as_ref().map_or(self.at, |next| next.at) {
             return;
@@ -153,7 +154,7 @@ impl Desired {
         self.go_on(used);
     }
 
-    /// Takes the assignment that waits, if nothing is half decided.
+    /// Applies the queued assignment, unless a trial or revert is in progress.
     pub fn go_on(&mut self, used: impl Fn(&ModelAssigned) -> bool) {
         if self.wanted.iter().any(Wanted::is_deciding) {
             return;
@@ -176,8 +177,10 @@ impl Desired {
         self.wanted.drain(..over);
     }
 
-    /// The process has started. What was being put to use when the one before ended may have ended it, and is taken back after
-    /// too many starts. `is_shadow`: whether this version runs beside the one in use.
+    /// Counts a process start against every version that was being activated or deactivated.
+    ///
+    /// A version on trial may have crashed the previous process, so it is reverted after too many starts. `is_shadow`
+    /// returns whether a version is running as the shadow.
     pub fn started(&mut self, is_shadow: impl Fn(&Version) -> bool) {
         for wanted in &mut self.wanted {
             let is_tried = match (&wanted.step, wanted.assigned.mode) {
@@ -188,51 +191,50 @@ impl Desired {
             };
             wanted.starts = wanted.starts.saturating_add(1);
             if is_tried && wanted.starts > STARTS_MAX {
-                let detail = format!("the process has been started more than {STARTS_MAX} times during the trial");
+                let detail = format!("the process started more than {STARTS_MAX} times during the trial");
                 wanted.step = Step::Reverting { reason: "too-many-starts".to_owned(), detail };
                 wanted.starts = 0;
             }
         }
     }
 
-    /// Whether this version is being taken back.
+    /// Returns whether this version is being reverted.
     pub fn is_going(&self, name: &Name, version: u64) -> bool {
         let is = |wanted: &Wanted| (&wanted.assigned.name, wanted.assigned.version) == (name, version);
         self.wanted.iter().any(|wanted| is(wanted) && matches!(wanted.step, Step::Reverting { .. }))
     }
 
-    /// What is half decided.
+    /// Returns the version that is on trial or being reverted, if any.
     pub fn deciding(&self) -> Option<&Wanted> {
         self.wanted.iter().find(|wanted| wanted.is_deciding())
     }
 
-    /// The version of `name` that is in use and of which nobody knows yet whether it is well.
+    /// Returns the version of `name` that is on trial or being reverted, if any.
     pub fn on_trial(&self, name: &Name) -> Option<&Wanted> {
         self.wanted.iter().find(|wanted| wanted.assigned.name == *name && wanted.is_deciding())
     }
 
-    /// Whether this is still to be done.
+    /// Returns whether `wanted` is still part of the desired state, at the same step.
     pub fn wants(&self, wanted: &Wanted) -> bool {
         self.wanted.contains(wanted)
     }
 
-    /// All that is assigned.
     pub fn wanted(&self) -> &[Wanted] {
         &self.wanted
     }
 
-    /// The versions that must not go to make room.
+    /// Returns the versions that must not be evicted to free disk space.
     pub fn keeps(&self) -> BTreeSet<Version> {
         let uses = self.wanted.iter().filter(|w| w.assigned.mode != Mode::Off && w.step != Step::Over);
         uses.map(|wanted| (wanted.assigned.name.clone(), wanted.assigned.version)).collect()
     }
 
-    /// Whether some version of `name` is to run beside the one in use.
+    /// Returns whether a version of `name` is assigned in shadow mode.
     pub fn shadows(&self, name: &Name) -> bool {
         self.wanted.iter().any(|w| w.assigned.name == *name && w.assigned.mode == Mode::Shadow && w.step != Step::Over)
     }
 
-    /// The version is here, and is put to use.
+    /// Records that a version was fetched. In active mode, this starts its trial.
     pub fn fetched(&mut self, of: &Wanted) {
         let step = if of.assigned.mode == Mode::Active { Step::Trial } else { Step::Fetch };
         if self.set(of, step) {
@@ -240,20 +242,20 @@ impl Desired {
         }
     }
 
-    /// It is as assigned.
+    /// Records that a version has reached its assigned mode.
     pub fn done(&mut self, of: &Wanted) {
         if self.set(of, Step::Done) {
             self.tell(&of.assigned, of.number, as_assigned(of.assigned.mode), "", "");
         }
     }
 
-    /// It is not well.
+    /// Records that a version failed and must be reverted.
     pub fn failing(&mut self, of: &Wanted, reason: &str, detail: &str) {
         let step = Step::Reverting { reason: cut(reason), detail: cut(detail) };
         self.set(of, step);
     }
 
-    /// The one before is in use again.
+    /// Records that the previous version is active again.
     pub fn reverted(&mut self, of: &Wanted) {
         if let Step::Reverting { reason, detail } = &of.step
             && self.set(of, Step::Over)
@@ -262,14 +264,14 @@ impl Desired {
         }
     }
 
-    /// It must not be used.
+    /// Records that a version was rejected and must not be used.
     pub fn refused(&mut self, of: &Wanted, reason: &str, detail: &str) {
         if self.set(of, Step::Over) {
             self.tell(&of.assigned, of.number, ModelOutcome::Refused, reason, detail);
         }
     }
 
-    /// What was in use is not what it was, and out of use: it is to be had again.
+    /// Records that a version in use was found corrupted and was deactivated, and schedules it to be fetched again.
     pub fn damaged(&mut self, name: &Name, version: u64) {
         let is = |wanted: &&mut Wanted| (&wanted.assigned.name, wanted.assigned.version) == (name, version);
         let done = self.wanted.iter_mut().filter(is).filter(|w| w.step == Step::Done && w.assigned.mode != Mode::Off);
@@ -278,37 +280,38 @@ impl Desired {
             std::mem::replace(wanted, again)
         });
         let damaged: Vec<Wanted> = damaged.collect();
-        let detail = "its file on this gateway's disk was damaged; it is fetched again; look after the disk";
+        let detail = "the model file on this gateway's disk was damaged and is being fetched again; check the disk";
         for of in damaged {
             self.tell(&of.assigned, of.number, ModelOutcome::Reverted, "damaged", detail);
         }
     }
 
-    /// An operator on the site went back from it: nothing is done about it until it is assigned anew.
+    /// Records a local rollback by an operator. The model is left unchanged until it is assigned again.
     pub fn left(&mut self, name: &Name) {
         let is = |wanted: &&mut Wanted| wanted.assigned.name == *name && wanted.assigned.mode == Mode::Active;
         self.wanted.iter_mut().filter(is).filter(|w| w.step == Step::Done).for_each(|wanted| wanted.step = Step::Over);
     }
 
-    /// What the cloud has not acknowledged, the oldest first.
+    /// Returns the reports that the cloud has not acknowledged, oldest first.
     pub fn reports(&self) -> impl Iterator<Item = &Told> {
         self.reports.iter()
     }
 
-    /// The cloud has it.
+    /// Removes report `seq` after the cloud has acknowledged it.
     pub fn acknowledged(&mut self, seq: u64) {
         self.reports.retain(|told| told.seq != seq);
     }
 
-    /// As bytes: JSON, and its CRC.
+    /// Encodes the state as one line of JSON followed by its CRC-32.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = serde_json::to_vec(self).unwrap_or_default(); // strings and numbers can be written
+        let mut bytes = serde_json::to_vec(self).unwrap_or_default(); // serializing strings and numbers cannot fail
         let crc = crc32fast::hash(&bytes);
         bytes.extend_from_slice(format!("\n{crc:08x}\n").as_bytes());
         bytes
     }
 
-    /// Reads bytes; `None`: they are not what was written.
+    /// Decodes the output of [`DesiredModels::encode`]. Returns `None` if it is malformed or the checksum does not
+    /// match.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let end = bytes.iter().position(|byte| *byte == b'\n')?;
         let json = bytes.get(..end)?;
@@ -353,7 +356,7 @@ mod tests {
     use crate::models::turns::Turns;
     use tidegate_fleet::artefact::Digest;
 
-    /// What is to be done next, if nothing waits.
+    /// Returns the next work item, assuming none is in backoff.
     fn work(desired: &Desired) -> Option<Wanted> {
         Turns::default().next(desired, 0, true).cloned()
     }
@@ -367,7 +370,8 @@ mod tests {
     #[derive(Clone, Debug)]
     enum Op {
         Assign(u64, Vec<(u8, u64, u8)>),
-        /// What becomes of the work: 0 it fails, 1 it goes on; and whether the process is killed before it is written.
+        /// Performs work. The flags are whether it succeeds and whether the process is killed before the result is
+        /// saved.
         Work(bool, bool),
         Acknowledge,
     }
@@ -390,7 +394,7 @@ mod tests {
         #[test]
         fn every_assigned_version_is_decided_once_and_a_trial_is_never_left_half_done(ops in ops()) {
             let (mut desired, mut newest, mut told) = (Desired::default(), 0, 0);
-            // Versions that were put to use and of which nobody knows whether they are well.
+            // Activated versions whose health is not known yet.
             let mut on_trial: BTreeSet<Name> = BTreeSet::new();
             for op in ops {
                 let before = desired.clone();
@@ -430,7 +434,7 @@ mod tests {
                 for wanted in desired.wanted().iter().filter(|wanted| wanted.is_deciding()) {
                     on_trial.insert(wanted.assigned.name.clone());
                 }
-                // Whoever was on trial is on trial, or was decided and is remembered so, by that assignment.
+                // A model on trial either stays on trial or has its outcome recorded under that assignment.
                 on_trial.retain(|name| {
                     let of: Vec<_> = desired.wanted().iter().filter(|w| w.assigned.name == *name).collect();
                     assert!(!of.is_empty(), "{name} was forgotten on trial");
@@ -438,7 +442,7 @@ mod tests {
                 });
                 prop_assert!(desired.wanted().iter().filter(|w| w.is_deciding()).count() <= 1);
             }
-            // All comes to an end.
+            // All work eventually finishes.
             for _ in 0..200 {
                 let Some(work) = work(&desired) else { break };
                 match (&work.step, work.assigned.mode) {
@@ -516,7 +520,7 @@ mod tests {
         let last = desired.reports().last().unwrap();
         assert_eq!((last.number, last.outcome, last.version), (2.into(), ModelOutcome::Active, 1));
         assert!(work(&desired).is_none() && desired.keeps().len() == 2);
-        // One that is damaged is told of, and is to be had again.
+        // A corrupt version is reported and downloaded again.
         desired.damaged(&model(2, 5, 0).name, 5);
         let last = desired.reports().last().unwrap();
         assert_eq!((last.outcome, last.reason.as_str(), last.version), (ModelOutcome::Reverted, "damaged", 5));
@@ -524,7 +528,7 @@ mod tests {
         assert_eq!((again.version(), &again.step), ((model(2, 5, 0).name, 5), &Step::Fetch));
         desired.fetched(&again);
         desired.done(&work(&desired).unwrap());
-        // One that somebody left on the site is put to use again by a newer assignment.
+        // A newer assignment reactivates a version that was rolled back locally.
         desired.left(&model(1, 1, 0).name);
         desired.assign(3.into(), &[model(1, 1, 0)], |_| false);
         assert_eq!(work(&desired).unwrap().step, Step::Fetch);

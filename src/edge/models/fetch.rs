@@ -1,14 +1,15 @@
-//! Which messages of which packs to ask for next: within the link's budget, again after a lost link, never a bad pack for
-//! ever. [pure]
+//! State machine that decides which pack messages to request next during a model download. [pure]
 //!
-//! A pack is read from a place on, message by message, with permits as Pulsar's flow control has them. Where a reader
-//! lands is not certain ([`places`] guesses it): before the place, what comes is passed over; behind it, the
-//! pack is read from its beginning.
+//! It stays within the bandwidth budget, resumes after a lost link, and abandons a pack that keeps failing.
+//!
+//! A pack is read sequentially from a start position, with one Pulsar flow permit per message. The start entry is only
+//! an estimate (see [`entry_locator`]). If the reader starts too early, the extra messages are skipped. If it starts
+//! too late, the pack is read from the beginning.
 //!
 //! ```text
 //! poll ──► Read { pack, from, epoch } ──► Permit { epoch, messages } ──► messages ──► handle ──► poll …
 //!             ▲ a gap, another pack, a lost link                            │
-//!             └─────────────────────────────────────────────────────────────┘   Wait: the budget, or an answer
+//!             └─────────────────────────────────────────────────────────────┘   Wait: for the budget or a message
 //! ```
 
 pub mod pace;
@@ -23,15 +24,15 @@ use super::plan::{Plan, Wanted};
 use tidegate_common::sys::bucket::Bucket;
 use tidegate_fleet::pack::{MESSAGE_BYTES_MAX, PIECE_BYTES_MAX};
 
-/// Most messages that are asked for and have not come ([`pace`] says how many of them): a megabyte on its way fills a link
-/// of 8 Mbit/s and one second.
+/// Maximum number of requested messages in flight; [`prefetch`] chooses the actual number. One megabyte in flight fills
+/// a link of 8 Mbit/s with a one-second round trip.
 pub const AHEAD_MAX: u32 = 4;
 
-/// Most bad messages of one pack, and most times that a place of it is not found, before it is given up: what is bad at
-/// the broker stays bad, and every try costs the link a piece.
+/// Number of bad messages or missed positions after which a pack is abandoned. Bad data on the broker does not heal,
+/// and every retry transfers another piece.
 pub const BAD_MAX: u32 = 3;
 
-/// What a permit holds of the budget until its message comes: a piece that does not compress, with its head.
+/// Budget bytes reserved for each requested message: the size of an incompressible piece plus its header.
 pub(crate) const RESERVE_BYTES: u64 = PIECE_BYTES_MAX as u64 + 4096;
 
 /// Creates the budget of model downloads: `bytes_per_s`, and a burst of one second or one message, whichever is larger. Messages are
@@ -56,150 +57,140 @@ pub(crate) fn reserve(budget: &mut Bucket, now_ms: u64) -> Result<(), Option<u64
     Ok(())
 }
 
-/// Where a reader begins.
+/// Position in a pack at which a reader starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum From {
-    /// At the message of this place, as far as that can be told.
+    /// The message at this position, as accurately as it can be located.
     Place(u32),
-    /// At the first message.
     Earliest,
 }
 
-/// What there is to do.
+/// Effect returned by [`Fetch::poll`] for the caller to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Read this pack from there on; a reader before is done with. No message comes without a permit.
+    /// Open a reader on this pack, replacing any previous reader. Messages arrive only after a permit.
     Read {
-        /// Names this reader in what comes from it.
+        /// Identifies the new reader in later actions and events.
         epoch: u64,
-        /// The version whose pack it is.
         pack: u64,
-        /// Where to begin.
         from: From,
     },
-    /// Let one more message of the reader come.
+    /// Grant the reader a flow permit for one more message.
     Permit {
-        /// The reader.
         epoch: u64,
     },
-    /// Nothing before this time, in milliseconds, unless something comes; `None`: only when something comes.
+    /// Wait for the next event, but no longer than `until_ms` (in milliseconds) if it is set.
     Wait {
-        /// The time.
         until_ms: Option<u64>,
     },
-    /// Nothing is lacking any more.
+    /// All missing pieces have been fetched.
     Done,
-    /// This pack does not have what it should. What came of the others is kept.
+    /// Abandon the download because this pack lacks valid data. Pieces from other packs are kept.
     GiveUp {
-        /// The version whose pack it is.
         pack: u64,
     },
 }
 
-/// What came.
+/// Input to [`Fetch::handle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A message.
     Message {
-        /// Of this reader.
+        /// Epoch of the reader that received the message.
         epoch: u64,
-        /// Its size, in bytes, as it came.
+        /// Size of the message as received, in bytes.
         bytes: u64,
-        /// What was in it.
         content: Content,
     },
-    /// The reader is at the end of the pack: nothing comes for its permits.
+    /// The reader reached the end of the pack, so its remaining permits will not be used.
     End {
-        /// The reader.
         epoch: u64,
     },
-    /// The link is lost; the readers with it.
+    /// The connection was lost, and with it the reader.
     Lost,
 }
 
-/// What was in a message.
+/// Result of decoding and storing one message of a pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// No message of a pack.
+    /// The message is not a valid pack message.
     Unreadable,
-    /// A part of the head, or a piece.
+    /// A part of the pack header, or a piece.
     Place {
-        /// Its place.
         place: u32,
-        /// Nothing of what this place should bring is lacking any more.
+        /// Whether all chunks expected at this position are now on disk.
         filled: bool,
     },
 }
 
-/// A reader.
 #[derive(Clone, Copy, Debug)]
 struct Reader {
     epoch: u64,
     pack: u64,
     from: From,
-    /// The place that it was begun for.
+    /// Position at which the reader was meant to start.
     target: u32,
-    /// The place that comes next, as far as is known.
+    /// Expected position of the next message.
     next: u32,
-    /// Permits whose messages have not come.
+    /// Number of requested messages that have not arrived yet.
     ahead: u32,
-    /// Messages that were not wanted.
+    /// Number of received messages that were not needed.
     passed: u32,
-    /// A message came.
+    /// Whether any message has been received.
     seen: bool,
 }
 
-/// A place that a reader has gone by.
+/// Reason why a reader passed a missing position without receiving it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Missed {
-    /// It began behind it, as far as is known.
+    /// The reader apparently started after the position.
     Overshot,
-    /// It came from before: the place is not in the topic, wherever a reader begins.
+    /// The reader started before the position, so the topic does not contain it.
     NotThere,
 }
 
 impl Reader {
-    /// Whether the place is yet to come. What lies before the target, or after the pack's beginning, is passed over: the
-    /// reader did not land where it should, and would not the next time. Other gaps are jumped.
+    /// Returns whether to keep this reader in order to reach position `first`.
+    ///
+    /// Messages before the target, or when reading from the beginning, are read and skipped, because a new reader would
+    /// land just as inaccurately. Other gaps are skipped by opening a new reader.
     fn reaches(&self, first: u32) -> bool {
         self.next == first || (self.next < first && (first <= self.target || self.from == From::Earliest))
     }
 }
 
-/// The fetching of one version.
+/// State machine for downloading the missing pieces of one model version.
 #[derive(Debug)]
 pub struct Fetch<'b> {
     packs: BTreeMap<u64, Wanted>,
     budget: &'b mut Bucket,
-    /// Messages that may be asked for and have not come.
+    /// Current limit on requested messages in flight.
     ahead_max: u32,
     reader: Option<Reader>,
     epochs: u64,
-    /// Bad messages and places that were not found, by pack.
+    /// Number of bad messages and missed positions, per pack.
     bad: BTreeMap<u64, u32>,
-    /// The pack that is read from its beginning: a reader landed past the place.
+    /// Pack that must be read from the beginning because a reader overshot its position.
     from_earliest: Option<u64>,
 }
 
 impl<'b> Fetch<'b> {
-    /// Of what `plan` lacks.
     pub fn new(plan: Plan, budget: &'b mut Bucket) -> Self {
         let (packs, bad) = (plan.packs, BTreeMap::new());
         Self { packs, budget, ahead_max: 1, reader: None, epochs: 0, bad, from_earliest: None }
     }
 
-    /// So many messages may be asked for and not have come, at most [`AHEAD_MAX`]; 1 before. 0: no more, it is to end when
-    /// what is on its way has come.
+    /// Sets the limit on messages in flight, which is initially 1 and capped at [`AHEAD_MAX`]. Zero stops new requests,
+    /// so that the download can end cleanly.
     pub fn allow(&mut self, ahead_max: u32) {
         self.ahead_max = ahead_max.min(AHEAD_MAX);
     }
 
-    /// What is still lacking, by pack.
+    /// Returns the positions that are still missing, per pack.
     pub fn lacking(&self) -> &BTreeMap<u64, Wanted> {
         &self.packs
     }
 
-    /// The next thing to do.
+    /// Returns the next action for the caller to perform.
     pub fn poll(&mut self, now_ms: u64) -> Action {
         self.packs.retain(|_, wanted| !wanted.lacking.is_empty());
         if let Some(pack) = self.packs.keys().find(|pack| self.bad.get(pack).is_some_and(|bad| *bad >= BAD_MAX)) {
@@ -210,7 +201,7 @@ impl<'b> Fetch<'b> {
         let Some(reader) = self.reader.filter(|reader| reader.pack == pack && reader.reaches(first)) else {
             return self.read(pack, first);
         };
-        // Permits are given for what is passed over, and for lacking places in a row.
+        // Grant permits only for messages that must be skipped and for consecutive missing positions.
         let asked_until = reader.next.saturating_add(reader.ahead);
         let goes_on = asked_until <= first || wanted.lacking.contains(&asked_until);
         if reader.ahead >= self.ahead_max || !goes_on {
@@ -237,20 +228,21 @@ impl<'b> Fetch<'b> {
         Action::Read { epoch, pack, from }
     }
 
-    /// What was asked for and is not waited for any more, because the link is lost or another reader begins, may have been sent: it
-    /// counts as if it had come.
+    /// Drops the reader and charges its outstanding permits to the budget, because the broker may already have sent
+    /// those messages.
     fn spend(&mut self) {
         let held = self.reader.take().map_or(0, |reader| u64::from(reader.ahead) * RESERVE_BYTES);
         self.budget.settle(held, held);
     }
 
-    /// Takes what came. Its time plays no part: the budget was taken before, and fills up at the next poll.
+    /// Handles an event. No timestamp is needed, because the budget was reserved earlier and is refilled by the next
+    /// poll.
     pub fn handle(&mut self, event: Event) {
         match event {
             Event::Lost => self.spend(),
             Event::End { epoch } => {
                 if let Some(reader) = self.reader.filter(|reader| reader.epoch == epoch && reader.ahead > 0) {
-                    // Nothing was sent for them.
+                    // The broker sent nothing for the remaining permits, so refund them.
                     self.budget.settle(u64::from(reader.ahead) * RESERVE_BYTES, 0);
                     let reader = Reader { ahead: 0, ..reader };
                     self.missed(reader, if reader.seen { Missed::NotThere } else { Missed::Overshot });
@@ -258,12 +250,12 @@ impl<'b> Fetch<'b> {
             }
             Event::Message { epoch, bytes, content } => {
                 let current = self.reader.filter(|reader| reader.epoch == epoch && reader.ahead > 0);
-                // A larger one than there may be is counted as one: the sender decides what comes, not how long we wait.
+                // Cap the charge, so that an oversized message cannot force an arbitrarily long wait.
                 let bytes = bytes.min(MESSAGE_BYTES_MAX as u64);
                 match current {
                     Some(_) => self.budget.settle(RESERVE_BYTES, bytes),
                     None if self.reader.is_some_and(|reader| reader.epoch == epoch) => self.budget.settle(0, bytes),
-                    // What a reader before had asked for has been counted.
+                    // Requests of earlier readers were already charged.
                     None => self.budget.settle(0, bytes.saturating_sub(RESERVE_BYTES)),
                 }
                 if let Some(reader) = current {
@@ -276,13 +268,13 @@ impl<'b> Fetch<'b> {
     fn came(&mut self, reader: Reader, content: Content) {
         let pack = reader.pack;
         let Content::Place { place, filled } = content else {
-            // It stands where some place should be.
+            // Assume that the unreadable message occupies one position.
             let after = Reader { next: reader.next.saturating_add(1), seen: true, ..reader };
             self.reader = Some(after);
             let first = self.packs.get(&pack).and_then(|wanted| wanted.lacking.first().copied());
-            // Before the first place that is lacking it harms nobody.
+            // An unreadable message before the first missing position is harmless.
             if first.is_some_and(|first| reader.next >= first) {
-                // A reader that has just begun may stand elsewhere than it should.
+                // A new reader may not have started at the expected position.
                 let is_known = reader.seen || reader.from == From::Earliest;
                 self.missed(after, if is_known { Missed::NotThere } else { Missed::Overshot });
             }
@@ -300,7 +292,7 @@ impl<'b> Fetch<'b> {
         if !was_lacking {
             let reader = Reader { passed: reader.passed.saturating_add(1), ..reader };
             self.reader = Some(reader);
-            // More than there are: they come again and again.
+            // More unneeded messages than the pack contains means that they are repeating.
             if reader.passed > wanted.places {
                 return self.missed(reader, Missed::Overshot);
             }
@@ -312,7 +304,7 @@ impl<'b> Fetch<'b> {
         }
     }
 
-    /// The reader is past a place that is lacking.
+    /// Handles a reader that has passed a missing position: restarts the pack from the beginning, or marks it as bad.
     fn missed(&mut self, reader: Reader, how: Missed) {
         self.reader = Some(reader);
         if how == Missed::NotThere {

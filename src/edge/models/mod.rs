@@ -1,20 +1,20 @@
-//! Models travel in pieces, are verified, and become what a gateway uses in one step, or not at all.
+//! Downloads models in pieces, verifies them, and activates them atomically on the gateway.
 //!
 //! ```text
 //! publisher              cloud                                            gateway
 //! file ─ manifest ─► chunks ─► delta ─► pack ══ topic per version ══► pack ─► plan ─► store ─► current/model
-//!        signed      cut by    what no   head: manifest, index        only what is     whole and verified,
-//!                    content   kept one  then pieces                  lacking          or the one before
-//!                              has
+//!        signed      split by  new       header: manifest, index      missing chunks   complete and verified,
+//!                    content   chunks    then pieces                  only             or the previous version
 //! ```
 //!
-//! A publisher signs a [`manifest`]: it proves the whole file. The file is cut by content into [`chunks`], each named by
-//! its hash; the [`index`] lists them in the file's order and says which pack carries each. A [`pack`] carries what no
-//! kept earlier version has ([`delta`]), in pieces that are fetched and proven one by one. [`plan`] says which of them a
-//! gateway lacks, and [`store`] assembles, proves and activates on disk.
+//! The publisher signs a `manifest` with the hash of the whole file. The file is split by content into `chunks`, each
+//! identified by its hash. The `index` lists the chunks in file order and names the pack that carries each one. A
+//! `pack` contains the chunks that no retained earlier version has (`delta`), in pieces that are fetched and verified
+//! one at a time. [`plan`] determines which pieces a gateway lacks, and [`store`] assembles, verifies and activates the
+//! version on disk.
 //!
-//! Only the manifest is signed. An index or a piece that lies costs bytes and is found out: a chunk is proven by its
-//! hash, the whole by the manifest's.
+//! Only the manifest is signed. A forged index or piece wastes bandwidth but is detected: each chunk is checked against
+//! its hash, and the whole file against the manifest.
 
 pub mod desired;
 pub mod fetch;

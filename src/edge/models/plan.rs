@@ -1,29 +1,29 @@
-//! What a gateway lacks of a version, and in which places of which packs it is to be had. [pure]
+//! Determines which chunks of a model version are missing, and which pack messages contain them. [pure]
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidegate_fleet::index::{Entry, Index};
 
-/// What is lacking, by the version whose pack carries it.
+/// The pack messages that a gateway must download to complete a model version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Packs to read, and which of their messages.
+    /// Messages to read, keyed by the version number of their pack.
     pub packs: BTreeMap<u64, Wanted>,
-    /// Bytes of the chunks that are lacking, before compression, each chunk once.
+    /// Uncompressed size of the missing chunks in bytes, counting each distinct chunk once.
     pub bytes: u64,
 }
 
-/// What is wanted of one pack.
+/// The messages to download from one pack.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Messages of the pack, with its head.
+    /// Total number of messages in the pack, including its header.
     pub places: u32,
-    /// The places to be read, from 0; the head is not among them.
+    /// Zero-based positions of the messages to read. Header messages are never included.
     pub lacking: BTreeSet<u32>,
 }
 
 impl Plan {
-    /// Of the chunks of `index`, of which `has` says which are here, by the number of the entry.
+    /// Builds the plan for `index`. `has` returns whether the chunk with a given entry number is already on disk.
     pub fn of(index: &Index, has: impl Fn(u32) -> bool) -> Self {
         let mut plan = Self::default();
         let mut seen = BTreeSet::new();
@@ -40,23 +40,23 @@ impl Plan {
         plan
     }
 
-    /// Messages to be read.
+    /// Returns the number of messages to download.
     pub fn messages(&self) -> usize {
         self.packs.values().map(|wanted| wanted.lacking.len()).sum()
     }
 
-    /// Whether something is lacking that this place of this version's pack should bring.
+    /// Returns whether the message at `place` in this pack contains a missing chunk.
     pub fn wants(&self, pack: u64, place: u32) -> bool {
         self.packs.get(&pack).is_some_and(|wanted| wanted.lacking.contains(&place))
     }
 
-    /// Whether nothing is lacking.
     pub fn is_empty(&self) -> bool {
         self.packs.is_empty()
     }
 }
 
-/// The pack's version, its messages, and the chunk's place among them. An index within its bounds has it.
+/// Returns the pack version, the pack's message count and the message position for a chunk. Never `None` for a valid
+/// index.
 fn place(index: &Index, entry: &Entry) -> Option<(u64, u32, u32)> {
     let pack = index.pack_of(entry)?;
     let places = pack.heads.checked_add(pack.pieces)?;

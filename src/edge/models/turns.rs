@@ -1,7 +1,8 @@
-//! Which assigned version is worked on next, so that one that cannot be had now, or takes long, holds up no other. [pure]
+//! Chooses which assigned model version to work on next, so that a slow or unavailable one does not block the
+//! others. [pure]
 //!
-//! What is half decided comes first and alone: it must not stay so. Of those that are to be fetched each has its own time
-//! before which it is not tried again, and of those that may be tried it is the turn of the one that had it longest ago.
+//! A trial or revert in progress always runs first and alone. Downloads run round-robin, and each has its own earliest
+//! retry time.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use super::desired::{Desired, Step, Wanted};
 use super::store::Version;
 use tidegate_fleet::artefact::Mode;
 
-/// What is remembered of the versions that are worked on.
+/// Round-robin order and retry state of the assigned model versions.
 #[derive(Clone, Debug, Default)]
 pub struct Turns {
     of: BTreeMap<Version, Turn>,
@@ -18,17 +19,17 @@ pub struct Turns {
 
 #[derive(Clone, Debug, Default)]
 struct Turn {
-    /// Times in a row that its pack was not what it should be.
+    /// Number of consecutive attempts that failed because of a missing or damaged pack.
     failed: u32,
     not_before_ms: u64,
-    /// Grows with every turn of any version; 0: it had none yet.
+    /// Value of the scheduler's counter when this version last started, or 0 if it never has.
     begun: u64,
-    /// Why it waits.
+    /// Human-readable reason for the current retry delay.
     waits_for: Option<String>,
 }
 
 impl Turns {
-    /// What may be begun at `now_ms`; without a link nothing that is to be fetched.
+    /// Returns the version to work on at `now_ms`. Versions that need a download are skipped unless `has_link` is set.
     pub fn next<'d>(&self, desired: &'d Desired, now_ms: u64, has_link: bool) -> Option<&'d Wanted> {
         let needs_link = |wanted: &Wanted| wanted.step == Step::Fetch && wanted.assigned.mode != Mode::Off;
         let may = |wanted: &&Wanted| self.not_before_ms(wanted) <= now_ms && (has_link || !needs_link(wanted));
@@ -39,7 +40,7 @@ impl Turns {
         waiting.min_by_key(|wanted| self.turn(wanted).map_or(0, |turn| turn.begun))
     }
 
-    /// When something may be begun that may not be at `now_ms`.
+    /// Returns the next time after `now_ms` at which a delayed version becomes ready.
     pub fn due_ms(&self, desired: &Desired, now_ms: u64) -> Option<u64> {
         let deciding = desired.deciding().into_iter();
         let waiting = desired.wanted().iter().filter(|wanted| wanted.step == Step::Fetch);
@@ -47,43 +48,44 @@ impl Turns {
         times.filter(|at_ms| *at_ms > now_ms).min()
     }
 
-    /// Whether another one than `version` waits for its turn: what is under way should give way now and then.
+    /// Returns whether a version other than `version` is ready, in which case the running download should yield
+    /// periodically.
     pub fn others(&self, desired: &Desired, version: &Version, now_ms: u64) -> bool {
         let is_other = |wanted: &&Wanted| wanted.version() != *version && wanted.step == Step::Fetch;
         desired.wanted().iter().filter(is_other).any(|wanted| self.not_before_ms(wanted) <= now_ms)
     }
 
-    /// It is begun.
+    /// Records that work on `version` has started, and forgets versions that are no longer assigned.
     pub fn begin(&mut self, desired: &Desired, version: &Version) {
         self.of.retain(|version, _| desired.wanted().iter().any(|wanted| wanted.version() == *version));
         self.begun += 1;
         self.of.entry(version.clone()).or_default().begun = self.begun;
     }
 
-    /// Its pack was not what it should be; how often in a row that is.
+    /// Records a pack failure and returns the number of consecutive failures.
     pub fn failed(&mut self, version: &Version) -> u32 {
         let turn = self.of.entry(version.clone()).or_default();
         turn.failed = turn.failed.saturating_add(1);
         turn.failed
     }
 
-    /// Not again before this time, and why.
+    /// Delays the next attempt until `not_before_ms`, for the reason `why`.
     pub fn wait(&mut self, version: &Version, not_before_ms: u64, why: String) {
         let turn = self.of.entry(version.clone()).or_default();
         (turn.not_before_ms, turn.waits_for) = (not_before_ms, Some(why));
     }
 
-    /// A step of it has come to its end.
+    /// Clears the retry state of `version` after one of its steps has finished.
     pub fn ended(&mut self, version: &Version) {
         self.of.remove(version);
     }
 
-    /// Whatever waits may be tried now: something was assigned.
+    /// Cancels all retry delays. Called when a new assignment arrives.
     pub fn hurry(&mut self) {
         self.of.values_mut().for_each(|turn| turn.not_before_ms = 0);
     }
 
-    /// Why something that is still wanted waits, the one with the lowest name first.
+    /// Returns the reason for the delay of the first assigned version that is waiting for a retry.
     pub fn waits_for(&self, desired: &Desired, now_ms: u64) -> Option<&str> {
         let waiting = desired.wanted().iter().filter(|wanted| self.not_before_ms(wanted) > now_ms);
         let first = waiting.filter_map(|wanted| self.turn(wanted)).next();
@@ -108,9 +110,9 @@ mod tests {
     use tidegate_fleet::manifest::Name;
     use tidegate_fleet::report::ModelOutcome;
 
-    /// A wait after a try that was in vain, as the loop has it.
+    /// Backoff after a failed attempt, as in the update loop.
     const WAIT_MS: u64 = 10_000;
-    /// What is under way gives way after this.
+    /// Time slice after which a running download yields.
     const SLICE_MS: u64 = 60_000;
 
     fn models(count: usize, modes: &[u8]) -> Vec<ModelAssigned> {
@@ -123,7 +125,7 @@ mod tests {
         (0..count).map(of).collect()
     }
 
-    /// Does one step of `wanted`, for which `takes_ms` of fetching are left; how long that took.
+    /// Performs one step of `wanted`, which has `takes_ms` of download time left. Returns the step's duration.
     fn step(desired: &mut Desired, turns: &mut Turns, wanted: &Wanted, takes_ms: &mut u64, now_ms: u64) -> u64 {
         let version = wanted.version();
         turns.begin(desired, &version);
@@ -133,7 +135,7 @@ mod tests {
                 let took = (*takes_ms).min(slice);
                 *takes_ms -= took;
                 if *takes_ms > 0 {
-                    return took; // it gave way
+                    return took; // yielded
                 }
                 match wanted.assigned.mode {
                     Mode::Active => desired.fetched(wanted),
@@ -153,8 +155,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(crate::models::tests::cases(2_000)))]
 
-        /// Those that cannot be had now are tried again and again; every other one is done as soon as if those were not
-        /// there, but for their tries, and within two slices of each one before it.
+        /// Unavailable models are retried repeatedly. Every other model is delayed only by those attempts, and finishes
+        /// within two slices of each model before it.
         #[test]
         fn what_cannot_be_had_or_takes_long_holds_up_no_other(
             modes in prop::collection::vec(0_u8..3, 1..6),
@@ -198,7 +200,7 @@ mod tests {
                     }
                 }
             }
-            // Between two of its turns each other one has at most one: of a slice, or of a try.
+            // Between two turns of a model, every other model gets at most one slice or one attempt.
             for n in (0..6).filter(|n| can(*n)) {
                 let (turns_of, others) = (takes_ms[n] / SLICE_MS + 2, 6);
                 let most = takes_ms[n] + turns_of * others * (SLICE_MS + try_ms) + others * 10;
@@ -206,7 +208,7 @@ mod tests {
             }
             for n in (0..6).filter(|n| !can(*n)) {
                 prop_assert!(tries[n] > 0 && !is_done(&desired, n));
-                // No more often than its wait allows.
+                // Retries respect the backoff.
                 prop_assert!(u64::from(tries[n] - 1) * (WAIT_MS + try_ms) <= now_ms);
             }
             prop_assert!(desired.reports().all(|told| told.outcome != ModelOutcome::Refused));

@@ -1,19 +1,21 @@
-//! Which of the configured addresses events may be sent to. [pure]
+//! Restricts which of the configured Pulsar addresses may receive events. [pure]
 
 use tidegate_pulsar::wire::Address;
 
-/// A pushed document may name addresses of more than one cluster, and each of them would take events as well as ours does.
+/// Pulsar addresses that may receive events.
+///
+/// A pushed document may list addresses of a foreign cluster, which would accept the events just like the right one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Allowed {
-    /// All of them: whoever wrote the gateway's own file says that they are ours.
+    /// All addresses are allowed, because they come from the trusted local configuration.
     #[default]
     All,
-    /// Those at which the control link has found what is assigned to this gateway.
+    /// Only the addresses at which the control link has found this gateway's assignment are allowed.
     Only(Vec<Address>),
 }
 
 impl Allowed {
-    /// Whether events may be sent to `url`.
+    /// Returns whether events may be sent to `url`.
     pub fn has(&self, url: &str) -> bool {
         match self {
             Self::All => true,
@@ -21,7 +23,7 @@ impl Allowed {
         }
     }
 
-    /// Whether all that `before` allowed is still allowed.
+    /// Returns whether every address that `before` allowed is still allowed.
     pub fn covers(&self, before: &Self) -> bool {
         match (self, before) {
             (Self::All, _) => true,

@@ -1,38 +1,36 @@
-//! How a lane is cut into batches, and which partition an event goes to. [pure]
+//! Decides when a batch of events is sent and which partition an event belongs to. [pure]
 
 use tidegate_pulsar::murmur;
 
-/// A batch that is not full leaves only while fewer than this many units of its partition wait for
-/// a receipt. An event that comes alone therefore leaves at once; under load the receipts set the
-/// pace and batches fill by themselves, without a timer. Two: one is stored while the next is on its way.
+/// Number of in-flight batches per partition at which a partly filled batch is held back.
+///
+/// A lone event is therefore sent immediately. Under load, receipts pace the sending and batches fill up without a
+/// timer. With two, one batch is in transit while the broker stores the other.
 pub const PARTIAL_IN_FLIGHT: usize = 2;
 
-/// Limits of one lane.
+/// Batch size and in-flight limits of one lane.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Most events in a batch.
+    /// Maximum number of events per batch.
     pub batch_events: usize,
-    /// Most bytes in a batch, before compression.
+    /// Maximum size of a batch in bytes, before compression.
     pub batch_bytes: usize,
-    /// Most bytes taken and not yet confirmed.
+    /// Maximum bytes read from the outbox and not yet confirmed.
     pub window: usize,
 }
 
-/// What has been gathered for the next batch of one partition.
+/// Sequence range and size of the batch that is being filled for one partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Open {
-    /// Lowest sequence in it.
     pub lowest: u64,
-    /// Highest sequence in it.
     pub highest: u64,
-    /// Events in it; 0: it is empty and the other fields mean nothing.
+    /// Number of events in the batch. If it is 0, the other fields are meaningless.
     pub events: usize,
-    /// Their bytes.
     pub bytes: usize,
 }
 
 impl Open {
-    /// Adds one event, whose sequence is above all others.
+    /// Adds an event. Sequence numbers must be added in increasing order.
     pub fn add(&mut self, seq: u64, bytes: usize) {
         if self.events == 0 {
             self.lowest = seq;
@@ -42,18 +40,18 @@ impl Open {
         self.bytes += bytes;
     }
 
-    /// One more event of `bytes` would break a limit.
+    /// Returns whether adding an event of `bytes` would exceed a batch limit.
     pub fn is_full_for(&self, bytes: usize, limits: &Limits) -> bool {
         self.events > 0 && (self.events >= limits.batch_events || self.bytes + bytes > limits.batch_bytes)
     }
 
-    /// It should leave although more could be added, with `in_flight` units of its partition unanswered.
+    /// Returns whether the batch should be sent now, given `in_flight` unconfirmed batches on its partition.
     pub fn may_leave(&self, in_flight: usize, limits: &Limits) -> bool {
         self.events > 0 && (in_flight < PARTIAL_IN_FLIGHT || self.events >= limits.batch_events)
     }
 }
 
-/// The partition of `key` among `partitions`, as Pulsar's clients choose it with Murmur3_32Hash.
+/// Returns the partition for `key`, using the same `Murmur3_32Hash` scheme as Pulsar's clients.
 pub fn partition(key: &str, partitions: usize) -> usize {
     match partitions {
         0 | 1 => 0,

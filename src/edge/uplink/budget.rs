@@ -1,4 +1,4 @@
-//! How much may be sent in a day and a month, and at which hours nothing. [pure]
+//! Enforces daily and monthly data limits and quiet hours on the uplink. [pure]
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -9,11 +9,11 @@ use tidegate_common::sys::clock::Local;
 use tidegate_config::edge::{self, Hours};
 use tidegate_config::units::format_size;
 
-/// How long a day and a month last while the gateway does not know the date.
+/// Length of a budget day while the gateway does not know the date. [`MONTH`] is the same for a month.
 const DAY: Duration = Duration::from_secs(86_400);
 const MONTH: Duration = Duration::from_secs(31 * 86_400);
 
-/// Limits of the link, or of one lane.
+/// Data limits and quiet hours of the whole uplink or of one lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     per_day: Option<u64>,
@@ -34,39 +34,39 @@ impl From<&edge::Lane> for Limits {
 }
 
 impl Limits {
-    /// There are none.
+    /// Returns whether no limit and no quiet hours are configured.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The smaller number of bytes.
+    /// Returns the smaller of the daily and monthly limits, in bytes.
     pub fn smallest(&self) -> Option<u64> {
         self.per_day.into_iter().chain(self.per_month).min()
     }
 }
 
-/// Why nothing is sent although there may be a link.
+/// Reason why delivery is paused, regardless of the state of the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Held {
-    /// By the time of the day.
+    /// The current time is within these quiet hours.
     Quiet(Hours),
-    /// So many bytes were for this day.
+    /// The daily limit of this many bytes is used up.
     Day(u64),
-    /// So many bytes were for this month.
+    /// The monthly limit of this many bytes is used up.
     Month(u64),
 }
 
 impl fmt::Display for Held {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Quiet(hours) => write!(f, "nothing is sent at {hours} (quiet_hours)"),
+            Self::Quiet(hours) => write!(f, "delivery is paused during {hours} (quiet_hours)"),
             Self::Day(bytes) => {
-                write!(f, "the {} of this day are used up (max_per_day); it goes on at midnight", format_size(*bytes))
+                write!(f, "the daily limit of {} is used up (max_per_day); delivery resumes at midnight", format_size(*bytes))
             }
             Self::Month(bytes) => {
                 write!(
                     f,
-                    "the {} of this month are used up (max_per_month); it goes on next month",
+                    "the monthly limit of {} is used up (max_per_month); delivery resumes next month",
                     format_size(*bytes)
                 )
             }
@@ -74,36 +74,33 @@ impl fmt::Display for Held {
     }
 }
 
-/// Bytes of a day and of a month.
+/// Bytes transferred in the current day and month.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Used {
     day: i32,
-    /// Of that day.
     pub day_bytes: u64,
     month: i32,
-    /// Of that month.
     pub month_bytes: u64,
-    /// For how long the date has been unknown in this day and in this month, over restarts: a gateway that is restarted every
-    /// night must not be held for ever.
+    /// Time spent without a known date in the current day and month. It is persisted, so that a gateway that restarts
+    /// every night is not paused forever.
     #[serde(default)]
     undated: [Duration; 2],
-    /// Up to when that is counted.
+    /// Instant up to which `undated` has been accumulated.
     #[serde(skip)]
     counted: Option<Instant>,
 }
 
-/// Limits, and what was sent against them.
+/// Configured data limits together with the current usage.
 #[derive(Clone, Debug, Default)]
 pub struct Budget {
-    /// As configured.
     pub limits: Limits,
-    /// So far.
     pub used: Used,
 }
 
 impl Budget {
-    /// The date is unknown at the moment `now`. Without this a day that is used up would never end. `true`: another hour of it is
-    /// over, which should be remembered.
+    /// Advances the day and month by elapsed time while the date is unknown, so that a used-up limit still resets.
+    ///
+    /// Returns `true` once per hour, when the usage should be saved.
     pub fn undated(&mut self, now: Instant) -> bool {
         let used = &mut self.used;
         let step = now.saturating_duration_since(used.counted.replace(now).unwrap_or(now));
@@ -120,12 +117,12 @@ impl Budget {
         is_another
     }
 
-    /// `bytes` were carried. While the gateway does not know the date they belong to the last one that it knew, until
-    /// [`Budget::undated`] ends that.
+    /// Adds `bytes` to the usage. If the date is unknown, they count toward the last known day and month until
+    /// [`DataBudget::advance_undated`] resets those.
     pub fn count(&mut self, bytes: u64, now: Option<Local>) {
         let used = &mut self.used;
         if let Some(now) = now {
-            // A clock that is set back gives nothing back.
+            // Setting the clock back must not reset the usage.
             used.day_bytes = if now.day > used.day { 0 } else { used.day_bytes };
             used.month_bytes = if now.month > used.month { 0 } else { used.month_bytes };
             (used.day, used.month) = (now.day, now.month);
@@ -135,7 +132,7 @@ impl Budget {
         used.month_bytes += bytes;
     }
 
-    /// Bytes that may still be sent.
+    /// Returns the number of bytes that may still be sent, or the reason why delivery is paused.
     pub fn left(&self, now: Option<Local>) -> Result<u64, Held> {
         let Limits { per_day, per_month, quiet } = &self.limits;
         if let Some(hours) = now.and_then(|now| quiet.iter().find(|hours| hours.has(now.minute))) {
@@ -211,7 +208,7 @@ mod tests {
         let quiet = vec![Hours::parse("22:00-06:00").unwrap()];
         let budget = Budget { limits: Limits { quiet, ..Limits::default() }, used: Used::default() };
         let held = budget.left(at(1, 1, 23 * 60)).unwrap_err().to_string();
-        assert_eq!(held, "nothing is sent at 22:00-06:00 (quiet_hours)");
+        assert_eq!(held, "delivery is paused during 22:00-06:00 (quiet_hours)");
         assert_eq!((budget.left(at(1, 1, 6 * 60)), budget.left(None)), (Ok(u64::MAX), Ok(u64::MAX)));
     }
 }

@@ -1,40 +1,41 @@
-//! Which of several clusters events go to: the first in the list that takes them. [pure]
+//! Selects the Pulsar cluster that receives events: the first one in the configured order that accepts them. [pure]
 
 use std::time::{Duration, Instant};
 
-/// How long to wait before another cluster is used.
+/// Delays before the uplink switches to another cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
-    /// For something to arrive at the one in use.
+    /// Time without any confirmed event after which the next cluster is tried.
     pub fail_over: Duration,
-    /// While one that stands before it answers.
+    /// Time for which a more preferred cluster must stay reachable before delivery returns to it.
     pub fail_back: Duration,
 }
 
-/// See the module. Clusters are numbered from 0, the preferred one first.
+/// Failover state machine. Clusters are numbered from 0 in order of preference.
 #[derive(Clone, Debug)]
 pub struct Choice {
     clusters: usize,
     patience: Patience,
     at: usize,
-    /// Since when nothing arrives there.
+    /// Time since which the current cluster has confirmed nothing.
     silent: Option<Instant>,
-    /// Since when each of those before it has answered whenever it was asked.
+    /// For each more preferred cluster, the time since which all probes have succeeded.
     answers: Vec<Option<Instant>>,
 }
 
 impl Choice {
-    /// One of so many `clusters` is in use.
+    /// Creates a selector over `clusters` clusters, starting with index `at`.
     pub fn new(at: usize, clusters: usize, patience: Patience) -> Self {
         Self { clusters, patience, at, silent: None, answers: vec![None; clusters] }
     }
 
-    /// The one to use.
+    /// Returns the index of the cluster to use.
     pub fn at(&self) -> usize {
         self.at
     }
 
-    /// Whether events have arrived since the last time, or none waits.
+    /// Records a health check of the current cluster. `arrives` is `true` if events were confirmed since the last
+    /// check, or none are waiting.
     pub fn seen(&mut self, arrives: bool, now: Instant) {
         let since = *self.silent.get_or_insert(now);
         if arrives {
@@ -44,7 +45,7 @@ impl Choice {
         }
     }
 
-    /// Whether a cluster that stands before the one in use has answered.
+    /// Records the result of probing a more preferred cluster, and fails back if it has been reachable long enough.
     pub fn asked(&mut self, cluster: usize, answers: bool, now: Instant) {
         let since = *self.answers[cluster].get_or_insert(now);
         if !answers {
@@ -69,14 +70,14 @@ mod tests {
     const PATIENCE: Patience = Patience { fail_over: Duration::from_secs(10), fail_back: Duration::from_secs(30) };
 
     proptest! {
-        /// Clusters go and come back; each second it is looked which ones are there.
+        /// Clusters fail and recover, and their availability is checked every second.
         #[test]
         fn the_first_that_stays_is_used_and_none_is_left_that_works(
             spans in prop::collection::vec((prop::collection::vec(any::<bool>(), 3), 1u64..60), 1..20)
         ) {
             let (start, mut second) = (Instant::now(), 0);
             let mut choice = Choice::new(0, 3, PATIENCE);
-            // For how long each has been what it is.
+            // Seconds for which each cluster has been up or down.
             let (mut up, mut down) = ([0u64; 3], [0u64; 3]);
             for (there, seconds) in spans.into_iter().chain([(vec![false, true, true], 100)]) {
                 for _ in 0..seconds {
@@ -87,7 +88,7 @@ mod tests {
                         down[cluster] = if there[cluster] { 0 } else { down[cluster] + 1 };
                     }
                     choice.seen(there[before], now);
-                    // Nobody is asked any more once one was taken.
+                    // Probing stops once a cluster is selected.
                     for (cluster, is_there) in there.iter().enumerate() {
                         if cluster < choice.at() {
                             choice.asked(cluster, *is_there, now);

@@ -1,4 +1,5 @@
-//! Watches whether events arrive at the cluster in use, and asks those before it whether they are back; `choice` decides.
+//! Monitors delivery to the current cluster and probes the more preferred ones. [`ClusterSelector`] makes the failover
+//! decisions.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -18,19 +19,20 @@ use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::Connector;
 use tidegate_storage::outbox::Outbox;
 
-/// Within each patience it is looked so often, within these limits: a look is a connection.
+/// Number of checks per failover delay. The interval is clamped to [`CHECK_INTERVAL_RANGE`], because each probe opens a
+/// connection.
 const LOOKS: u32 = 10;
 const LOOK_EVERY: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(30)];
 
-/// What the task needs.
+/// Background task that fails over between Pulsar clusters.
 pub struct Watch {
     pub clusters: Vec<Cluster>,
     pub patience: Patience,
-    /// Number of the one in use.
+    /// Publishes the index of the cluster in use.
     pub at: watch::Sender<usize>,
     pub allowed: watch::Receiver<Allowed>,
     pub connector: Connector,
-    /// A lane's topic and stream, to ask with.
+    /// Topic of one lane, used with `stream` to open probe producers.
     pub topic: String,
     pub stream: Stream,
     pub outbox: Outbox,
@@ -39,12 +41,10 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// How long each cluster gets.
     pub fn patience(uplink: &edge::Uplink) -> Patience {
         Patience { fail_over: uplink.fail_over_after, fail_back: uplink.fail_back_after }
     }
 
-    /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) -> Result<(), Infallible> {
         stop.run_until_cancelled(self.follow()).await;
         Ok(())
@@ -59,8 +59,9 @@ impl Watch {
             sleep(every).await;
             let before = choice.at();
             let links = self.links.snapshot();
-            // Where limits let nothing be sent, silence says nothing, and nobody is asked. One lane's limit does not hold up the others.
-            if links.values().all(|link| link.state == LinkState::Held) {
+            // While all lanes are paused, a lack of receipts means nothing, so skip the check and the probes. A single
+            // paused lane does not affect the others.
+            if links.values().all(|link| link.state == LinkState::Paused) {
                 choice.seen(true, Instant::now());
                 continue;
             }
@@ -81,14 +82,15 @@ impl Watch {
             }
             if choice.at() != before {
                 let (from, to) = (&self.clusters[before].name, &self.clusters[choice.at()].name);
-                tracing::warn!(from, to, "events go to another cluster");
+                tracing::warn!(from, to, "switching event delivery to another Pulsar cluster");
                 arrived = Some(links.keys().map(|lane| (lane.clone(), confirmed(lane))).collect());
                 self.at.send_replace(choice.at());
             }
         }
     }
 
-    /// A producer can be opened there. Nobody delivers there now who would need its name.
+    /// Returns whether a producer can be opened on `cluster`. The probe can use the lane's producer name, because no
+    /// lane delivers there now.
     async fn answers(&self, cluster: &Cluster) -> bool {
         let producer = self.stream.producer(&cluster.name);
         for url in &cluster.urls {
@@ -101,16 +103,20 @@ impl Watch {
     }
 }
 
-/// Whether events wait in a lane, if that says anything about the cluster. `arrived`: what was `confirmed` when events went to this
-/// one from another. What none has taken since then is the lane's own trouble, and must not drive the others from one to the next.
+/// Returns whether a lane has waiting events, or `None` if its backlog is no evidence against the cluster.
+///
+/// `arrived` is the lane's `confirmed` count at the last failover. A lane that has made no progress since then has a
+/// problem of its own, and must not force the other lanes from cluster to cluster.
 fn says(waits: bool, confirmed: u64, arrived: Option<u64>) -> Option<bool> {
     (!waits || arrived.is_none_or(|had| confirmed > had)).then_some(waits)
 }
 
-/// Nothing arrives because there is nothing to send, and the connections are there. `lanes`: how each one's link is, and whether
-/// events wait. A cluster can answer and store nothing: then a lane that has nothing to send says nothing about it.
+/// Returns whether the uplink is connected and simply has nothing to send. `lanes` yields each lane's link state and
+/// whether it has waiting events.
+///
+/// All unpaused lanes must be empty, because a cluster can accept connections and still store nothing.
 fn is_idle(lanes: impl Iterator<Item = (LinkState, bool)>) -> bool {
-    let free: Vec<_> = lanes.filter(|(state, _)| *state != LinkState::Held).collect();
+    let free: Vec<_> = lanes.filter(|(state, _)| *state != LinkState::Paused).collect();
     free.iter().all(|(_, waits)| !waits) && free.iter().any(|(state, _)| *state == LinkState::Up)
 }
 
@@ -128,14 +134,14 @@ mod tests {
 
     #[test]
     fn a_lane_without_events_does_not_hide_that_others_wait() {
-        use LinkState::{Down, Held, Up};
+        use LinkState::{Down, Paused, Up};
         for (lanes, idle) in [
             ([(Up, false), (Up, false)], true),
             ([(Up, false), (Up, true)], false),
             ([(Up, false), (Down, true)], false),
             ([(Up, false), (Down, false)], true),
-            ([(Up, false), (Held, true)], true),
-            ([(Down, false), (Held, true)], false),
+            ([(Up, false), (Paused, true)], true),
+            ([(Down, false), (Paused, true)], false),
         ] {
             assert_eq!(is_idle(lanes.into_iter()), idle, "{lanes:?}");
         }

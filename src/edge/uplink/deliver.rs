@@ -1,5 +1,6 @@
-//! One life of a lane's connections: moves bytes between the outbox, the resume rule and the brokers, until something
-//! is in doubt or the process stops. Decides nothing about what may be sent: that is `resume`.
+//! Runs one delivery session of a lane, moving events from the outbox to the brokers until an error or shutdown.
+//!
+//! This module only performs I/O. The state machine in `resume` decides what may be sent.
 
 mod aside;
 mod queue;
@@ -33,36 +34,36 @@ use tidegate_pulsar::wire::{LinkError, connection, requests};
 use tidegate_storage::outbox::{AsideError, Stored};
 use upkeep::Probe;
 
-/// An event is late when it was accepted longer than this before it is sent, or before the link came up.
+/// Age at sending beyond which an event is marked as late. Events accepted before the link came up are always late.
 pub const LATE_AFTER: Duration = Duration::from_secs(10);
 
-/// How often pings, time-outs and the status are looked after.
+/// Interval for sending pings, checking timeouts and updating the status.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Bytes encoded before the connections get their turn: long enough to be efficient, short enough
-/// (0.3 ms) that the first bytes are on their way while the next ones are encoded.
+/// Bytes to encode before yielding to the connections. This takes about 0.3 ms, which is efficient and still overlaps
+/// encoding with sending.
 const FILL_BYTES: usize = 256 << 10;
 
-/// Around a message: what its frame and metadata have besides the event.
+/// Bytes reserved for the frame header and metadata of a Pulsar message.
 const MESSAGE_OVERHEAD: usize = 1 << 10;
 
 struct Wire {
     pipe: Pipe,
     broker: String,
-    /// Frames not yet given to the pipe.
+    /// Encoded frames not yet passed to the pipe.
     out: BytesMut,
     keep_alive: KeepAlive,
-    /// Bytes given to the pipe up to the end of the last ping.
+    /// Value of `given` at the end of the last ping frame.
     ping_end: u64,
-    /// A ping would tell whether it is the link that takes so long.
+    /// Whether receipts are slow. Data is then followed by a ping, to tell a slow link from a slow broker.
     is_slow: bool,
-    /// How long the last receipt took, and for how many bytes; `None`: there was none yet.
+    /// Latency and size in bytes of the last confirmed batch, if any.
     took: Option<(Duration, u64)>,
-    /// When the broker has asked whether we live, lately.
+    /// Times of the broker's recent pings, used to detect a duplicate identity.
     asked: VecDeque<Instant>,
-    /// Bytes given to the pipe.
+    /// Total bytes passed to the pipe.
     given: u64,
-    /// Bytes written, as of the last tick.
+    /// Total bytes written to the socket, as of the last tick.
     written: u64,
 }
 
@@ -70,11 +71,11 @@ impl Wire {
     fn flush(&mut self) {
         if !self.out.is_empty() {
             if self.is_slow && !self.keep_alive.is_pinged() {
-                // Behind what is sent: its answer comes when the link has carried that.
+                // The ping follows the data, so the pong shows when the link has carried it.
                 self.ping(Instant::now());
             }
             self.given += self.out.len() as u64;
-            // An error means the connection has ended; its driver says why.
+            // Sending fails only if the connection has ended, and its driver reports the cause.
             let _ = self.pipe.frames.send(self.out.split().freeze());
         }
     }
@@ -83,43 +84,41 @@ impl Wire {
 struct Partition {
     wire: usize,
     topic: String,
-    /// Entries of the open batch.
+    /// Encoded events of the batch that is being filled.
     entries: BytesMut,
-    /// When each unit in flight was sent, and its bytes.
+    /// Send time and size in bytes of each batch in flight.
     sent: VecDeque<(Instant, u64)>,
-    /// Since when the oldest of them is waited for.
+    /// Start of the receipt timeout for the oldest batch in flight.
     progress: Instant,
-    /// Of events in flight whose traces are recorded, with their sequences.
+    /// Open trace spans of in-flight events, with their sequence numbers.
     spans: VecDeque<(Seq, Span)>,
-    /// The event in flight that may have to be set aside.
+    /// Copy of the in-flight event that may have to be dead-lettered.
     suspect: Option<Stored>,
 }
 
-/// What became of the next event.
+/// Result of trying to send the next event.
 enum Taken {
-    /// It has so many bytes.
+    /// The event was accepted for sending, with this encoded size in bytes.
     Sent(usize),
-    /// It has to wait.
+    /// The event must wait, because the in-flight window has no capacity for it.
     NotYet,
-    /// It can never be sent.
     Never(Unfit),
 }
 
-/// Why an event is no message.
+/// Reason why an event cannot be turned into a Pulsar message.
 enum Unfit {
-    /// It cannot be read.
+    /// The stored record cannot be decoded.
     Record(String),
-    /// So many bytes are more than the broker takes.
+    /// The encoded event, of this many bytes, exceeds the broker's maximum message size.
     Size(usize),
 }
 
-/// How a life ended.
+/// Reason why a delivery session ended.
 pub enum End {
-    /// By our own will.
+    /// A stop was requested.
     Stopped,
-    /// By trouble.
     Failed(LaneError),
-    /// By a limit.
+    /// A data limit or quiet hours paused delivery.
     Held,
 }
 
@@ -129,36 +128,35 @@ impl From<LaneError> for End {
     }
 }
 
-/// One life of the connections.
+/// One delivery session of a lane, from opening its producers until the connections end.
 pub struct Delivery<'a> {
     lane: &'a Lane,
     core: &'a mut Resume,
     wires: Vec<Wire>,
     partitions: Vec<Partition>,
     drivers: FuturesUnordered<BoxFuture<'static, LinkError>>,
-    /// Dead letters that are being written.
+    /// Dead letter writes in progress.
     burials: FuturesUnordered<BoxFuture<'static, Result<Seq, AsideError>>>,
     answers: mpsc::Receiver<(usize, Answer)>,
     queue: Queue,
     effects: Vec<Effect>,
     entry: BytesMut,
     confirmed: &'a watch::Sender<Seq>,
-    /// Sequences up to here were there before the link came up.
+    /// Last sequence number that was in the outbox when the link came up.
     backlog_end: Seq,
     message_max: usize,
-    /// When somebody else wanted our producers' name last.
+    /// Time of the last sign that another gateway requested this producer name.
     twin: Option<Instant>,
-    /// What may be sent now.
+    /// Current allowance from the link scheduler.
     turn: Turn,
-    /// Bytes on the wire for each byte of events, as the last message had them: compressed ones are a fraction.
+    /// Ratio of wire bytes to event bytes in the last message. It is below 1 with compression.
     squeeze: f64,
-    /// A limit lets nothing be sent any more.
+    /// Whether a data limit or quiet hours currently forbid sending.
     is_held: bool,
-    /// The event that was taken last was late.
+    /// Whether the most recently read event was late.
     late: bool,
-    /// No event can be sent.
+    /// Whether sending is blocked by an event that can be neither sent nor dead-lettered.
     blocked: bool,
-    /// The producers' name.
     producer: String,
     probe: Option<Probe>,
     next_request: u64,
@@ -166,7 +164,8 @@ pub struct Delivery<'a> {
 }
 
 impl<'a> Delivery<'a> {
-    /// Takes over what [`open::open`] opened, after `core` has seen its Ls.
+    /// Starts a session on the topic from [`open::open`]. `core` must already have handled the producers' last sequence
+    /// numbers.
     pub fn new(
         lane: &'a Lane,
         core: &'a mut Resume,
@@ -228,13 +227,13 @@ impl<'a> Delivery<'a> {
             blocked: false,
             producer,
             probe: None,
-            // Numbers below were used while opening; only replies to ours are looked at.
+            // Start above the request IDs used while opening, so that late replies to those are ignored.
             next_request: 1 << 32,
             stopping: false,
         }
     }
 
-    /// Delivers what comes through `chunks` until trouble or `stop`.
+    /// Delivers the events from `chunks` until an error, a pause or `stop`.
     pub async fn run(&mut self, mut chunks: mpsc::Receiver<Vec<Stored>>, stop: &CancellationToken) -> End {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -272,10 +271,11 @@ impl<'a> Delivery<'a> {
         End::Stopped
     }
 
-    /// Takes events as far as there is room, and sends what may leave. `true`: more could be done at once.
+    /// Encodes queued events as far as the limits allow, and sends the batches that are ready. Returns `true` if more
+    /// work is ready immediately.
     fn fill(&mut self) -> Result<bool, LaneError> {
         if self.turn.bytes.min(self.turn.events) < FILL_BYTES {
-            // A limit held it back, and the link has carried something since.
+            // The last grant was limited, and the link may have carried data since.
             self.take_turn();
         }
         let (mut encoded, mut more, mut is_limited) = (0, false, false);
@@ -302,16 +302,16 @@ impl<'a> Delivery<'a> {
         }
         self.wires.iter_mut().for_each(Wire::flush);
         self.take_turn();
-        // What was sent may be smaller than it was taken for.
+        // The data may have compressed better than estimated, leaving part of the grant unused.
         Ok(more || is_limited && self.turn.bytes.min(self.turn.events) > 0)
     }
 
-    /// What `bytes` of events will be there, about. A rate is for that.
+    /// Estimates the compressed size of `bytes` of events, because rate limits apply to wire bytes.
     fn on_wire(&self, bytes: usize) -> usize {
         (bytes as f64 * self.squeeze) as usize
     }
 
-    /// Says how the lane stands, and learns what it may send next.
+    /// Reports the lane's load to the link scheduler and applies the new grant.
     fn take_turn(&mut self) {
         let pending = |wire: &Wire| wire.given.saturating_sub(wire.pipe.written.load(Ordering::Relaxed));
         let open: usize = self.partitions.iter().map(|p| p.entries.len()).sum();
@@ -328,7 +328,7 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// Takes one event, if it can.
+    /// Encodes one event and passes it to the resume state machine, if there is capacity.
     fn event(&mut self, stored: &Stored) -> Result<Taken, LaneError> {
         let seq = stored.seq;
         let event = match record::decode(&stored.record) {
@@ -379,7 +379,8 @@ impl<'a> Delivery<'a> {
 
     fn apply(&mut self, effect: Effect) -> Result<(), LaneError> {
         match effect {
-            // Only an event leads to these, and it applies them where its bytes are.
+            // Only `Input::Event` produces these effects, and `send_event` applies them because it has the encoded
+            // bytes.
             Effect::Append { .. } | Effect::Alone { .. } => {}
             Effect::Cut { partition, batch } => {
                 let sender = self.lane.sender(&self.producer, partition);
@@ -393,7 +394,7 @@ impl<'a> Delivery<'a> {
                 self.sent(partition, batch.events, entries, bytes);
             }
             Effect::Confirm { through } => {
-                // The receiver ends with this life; the lane itself confirms what is left over.
+                // The receiver is dropped when the session ends. The lane task then confirms the remainder.
                 let _ = self.confirmed.send(through);
             }
             Effect::SetAside { partition, seq } => return self.overtaken(partition, seq),
@@ -404,7 +405,8 @@ impl<'a> Delivery<'a> {
         Ok(())
     }
 
-    /// As a batch of one: compressed as it was with others, or the topic could refuse for its size what it has taken before.
+    /// Sends one event as a batch of one. It is compressed like any batch, because the topic might otherwise reject as
+    /// too large an event that it accepted before.
     fn send_alone(&mut self, partition: usize, seq: Seq) {
         let sender = self.lane.sender(&self.producer, partition);
         let out = &mut self.wires[self.partitions[partition].wire].out;
@@ -416,7 +418,7 @@ impl<'a> Delivery<'a> {
         self.sent(partition, 1, self.entry.len(), bytes);
     }
 
-    /// A message of `bytes` has left, with so many `events`, which had `entries` bytes before they were compressed.
+    /// Records a sent message of `bytes` wire bytes that holds `events` events of `entries` uncompressed bytes.
     fn sent(&mut self, partition: usize, events: usize, entries: usize, bytes: usize) {
         self.squeeze = bytes as f64 / entries.max(1) as f64;
         let bytes = bytes as u64;
@@ -478,7 +480,7 @@ impl<'a> Delivery<'a> {
             metrics.duplicates.inc();
         }
         self.partitions[partition].progress = now;
-        // The core has checked that this unit exists.
+        // The state machine has already checked that this batch is in flight.
         if let Some((sent, on_wire)) = self.partitions[partition].sent.pop_front() {
             metrics.latency.observe((now - sent).as_secs_f64());
             let bytes = bytes - self.core.outstanding_bytes();

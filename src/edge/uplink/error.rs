@@ -1,5 +1,6 @@
-//! Why a lane is not delivering, in words, with the way out; and the class that the metrics count.
-//! Every one of them is retried for ever: nothing is lost, and whatever is mended is found by the next attempt.
+//! Errors that interrupt a lane's delivery, and their classes for the error metric.
+//!
+//! All of them are retried indefinitely. No events are lost, and the next attempt picks up any fix.
 
 use std::time::Duration;
 
@@ -10,55 +11,48 @@ use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::error::is_limit;
 use tidegate_storage::outbox::{AsideError, ReadError};
 
-/// Why a lane is not delivering.
+/// Error that interrupts the delivery of a lane.
 #[derive(Debug, thiserror::Error)]
 pub enum LaneError {
-    /// Its link is down.
+    /// The connection to Pulsar failed.
     #[error("{0}")]
     Link(#[from] LinkError),
-    /// No receipt in time.
-    #[error("{broker} has confirmed nothing for {} s although events are waiting for it; the connection is given up", limit.as_secs())]
+    #[error("broker {broker} confirmed no event for {} s although events are in flight; closing the connection", limit.as_secs())]
     NoReceipt {
-        /// Host and port.
         broker: String,
-        /// How long.
         limit: Duration,
     },
-    /// The topic has more partitions than we open.
-    #[error("{topic} has {partitions} partitions; at most {limit} are used. Provision it with fewer")]
+    #[error("topic {topic} has {partitions} partitions, the limit is {limit}; provision it with fewer partitions")]
     Partitions {
-        /// The topic.
         topic: String,
-        /// How many it has.
         partitions: usize,
-        /// The limit.
         limit: usize,
     },
-    /// The broker's answers cannot be trusted.
+    /// The broker's responses contradict the lane's state.
     #[error("{0}")]
     Doubt(#[from] Doubt),
-    /// The outbox cannot be read.
     #[error("{0}")]
     Read(#[from] ReadError),
-    /// An event cannot be delivered and not be set aside.
+    /// An undeliverable event could not be written to the dead letters.
     #[error("{0}")]
     Aside(#[from] AsideError),
-    /// No event can be sent: the broker's limit is smaller than ordinary ones are.
-    #[error("event {seq} cannot be sent: {reason}. It and what follows stay in the outbox")]
+    /// The broker's size limit is too small even for ordinary events, so the lane is blocked.
+    #[error("event {seq} cannot be sent and stays in the outbox with all later events: {reason}")]
     Unsendable {
-        /// Its sequence.
         seq: u64,
-        /// Why.
         reason: String,
     },
 }
 
 impl LaneError {
-    /// The cluster answers, and the topic could not be opened. Each attempt costs its brokers handshakes and lookups: those of
-    /// thousands of gateways can keep it from coming up.
+    /// Returns whether the cluster was reachable but refused to open the topic.
+    ///
+    /// Such errors back off longer. Each attempt costs handshakes and lookups, and thousands of retrying gateways can
+    /// keep a cluster from starting.
     pub fn is_refusal(&self) -> bool {
         match self {
-            // The gateway that has the name learns of its twin by how often that tries (`deliver::upkeep`).
+            // Do not back off on `ProducerBusy`: the gateway that holds the name detects a duplicate identity from the
+            // frequency of these attempts (`deliver::keepalive`).
             Self::Link(LinkError::Refused { code, message, .. }) => {
                 *code != ServerError::ProducerBusy || is_limit(message)
             }
@@ -67,7 +61,7 @@ impl LaneError {
         }
     }
 
-    /// For the metrics' label.
+    /// Returns the value of the `class` metric label.
     pub fn class(&self) -> &'static str {
         match self {
             Self::Link(error) => error.class(),

@@ -1,4 +1,5 @@
-//! One lane's task: connects, delivers, and after any trouble begins again with the outbox as the only state.
+//! The task of one lane: connects to Pulsar, delivers events, and after any error restarts from the state in the
+//! outbox.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -25,71 +26,72 @@ use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::Connector;
 use tidegate_storage::outbox::{Aside, ReadError, Reader, Stored};
 
-/// Bytes of records fetched from the outbox at once: a few batches.
+/// Bytes to read from the outbox per request, enough for a few batches.
 const READ_BYTES: usize = 256 << 10;
 
-/// The cursor is moved at most this often.
+/// Minimum interval between updates of the outbox cursor.
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 
-/// How often a lane that is held back by a limit looks whether it still is.
+/// Interval at which a paused lane checks whether it may resume.
 const HELD_LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// A link that has held so long is well: what comes next is another disruption.
+/// Uptime after which a link counts as stable, so that the next failure is logged as a new one.
 const WELL_AFTER: Duration = Duration::from_secs(60);
 
-/// Longest wait while a cluster answers and refuses, unless `uplink.retry_max` is longer.
+/// Maximum retry delay while a cluster refuses the topic, unless `uplink.retry_max` is longer.
 const REFUSED_MAX: Duration = Duration::from_secs(10);
 
-/// A topic that moves is refused for a second or two: after so many refusals in a row it is something else.
+/// Number of consecutive refusals that are retried without extra backoff. A topic that moves between brokers is refused
+/// for a second or two.
 const REFUSALS_SHORT: u32 = 3;
 
-/// Why nothing is sent although there is an address.
-const HELD_BACK: &str = "events wait on disk: the control link has found this gateway's assignment at none of the \
-                         addresses that the pushed document names for this cluster";
+/// Status message for a lane whose addresses are all blocked by the allowlist.
+const HELD_BACK: &str = "events are kept on disk because the control link found this gateway's assignment at none of this cluster's \
+     addresses in the pushed document";
 
-/// What a lane's task knows besides its state.
+/// Configuration and shared handles of the task that delivers one lane.
 pub struct Lane {
     pub name: String,
-    /// Clusters, the preferred one first.
+    /// Pulsar clusters in order of preference.
     pub clusters: Vec<Cluster>,
-    /// Number of the one to deliver to.
+    /// Index of the cluster to deliver to.
     pub at: watch::Receiver<usize>,
-    /// Of their addresses.
+    /// Cluster addresses that may receive events.
     pub allowed: watch::Receiver<Allowed>,
     pub topic: String,
     pub stream: Stream,
-    /// The same as text.
+    /// `stream`, preformatted as a string.
     pub stream_text: String,
     pub connector: Connector,
     pub limits: Limits,
     pub batch_bytes: u64,
     pub compression: Compression,
     pub receipt_timeout: Duration,
-    /// What a cluster has confirmed so shortly before another one is used goes there as well.
+    /// After a failover, events that the previous cluster confirmed within this time are sent again.
     pub repeat: Duration,
-    /// Another cluster was delivered to before this task began.
+    /// Whether events went to a different cluster before this task started.
     pub moved: bool,
     pub retry_max: Duration,
-    /// Among the lanes that share the link.
+    /// This lane's handle on the scheduler of the shared link.
     pub place: Place,
-    /// Where events go that can never be delivered.
+    /// Writer for events that can never be delivered.
     pub aside: Aside,
     pub links: Links,
-    /// What the log was told since the link was well.
+    /// Suppresses repeated log lines until the link is stable again.
     pub news: News,
     pub clock: Clock,
     pub metrics: LaneMetrics,
 }
 
-/// What it means when a broker is asked for our producers' names by somebody else.
+/// Returns the operator message for a duplicate identity, where another gateway requests this lane's producer name.
 fn twin() -> String {
     format!(
-        "another gateway with the same identity tries to deliver, and is refused: a copied disk? On the younger one \
-         {NEW_IDENTITY}"
+        "duplicate identity: another gateway, possibly with a copied disk, tries to deliver as this one and is \
+         rejected; on the newer one {NEW_IDENTITY}"
     )
 }
 
-/// Runs until `stop`.
+/// Delivers the lane until `stop` is canceled, following failovers between clusters.
 pub async fn run(lane: Lane, mut reader: Reader, stop: CancellationToken) -> Result<(), Infallible> {
     let mut at = lane.at.clone();
     prepare(&reader, lane.repeat, lane.moved);
@@ -111,27 +113,29 @@ pub async fn run(lane: Lane, mut reader: Reader, stop: CancellationToken) -> Res
         if !moves {
             break;
         }
-        // The one before may be gone, with what it had not passed on.
+        // The previous cluster may have failed before it replicated its latest events.
         reader.go_back();
     }
     lane.state(LinkState::Down);
     Ok(())
 }
 
-/// Sets what is repeated at another cluster, and begins with that if one was delivered to before.
+/// Sets the failover resend window and, if the cluster has changed, rewinds to the start of that window.
 fn prepare(reader: &Reader, repeat: Duration, moved: bool) {
     if moved {
-        // While that is kept which was kept for the cluster before: from now on it may be nothing.
+        // Rewind with the old window first, because the new one may be shorter or zero.
         reader.go_back();
     }
     reader.keep_confirmed(repeat);
     if moved {
-        // Nothing may have been kept on purpose until now; what is still there counts.
+        // Rewind with the new window too: the old one may have been zero, but some confirmed events may still be on
+        // disk.
         reader.go_back();
     }
 }
 
-/// Delivers to one cluster until `stop`. Each has a state of its own: what one has says nothing about another.
+/// Delivers to one cluster until `stop`, reconnecting as needed. Starts with a fresh resume state, because clusters
+/// deduplicate independently.
 async fn deliver_to(lane: &Lane, cluster: &Cluster, reader: &mut Reader, stop: &CancellationToken) {
     let mut core = Resume::new(reader.begin().saturating_sub(1), lane.limits);
     let mut jitter = Jitter::new(tidegate_common::sys::random::bits());
@@ -165,7 +169,7 @@ async fn deliver_to(lane: &Lane, cluster: &Cluster, reader: &mut Reader, stop: &
         match end {
             End::Stopped => break,
             End::Failed(error) => lane.failed(&error),
-            // It waits until it is no more.
+            // The next iteration waits until the pause ends.
             End::Held => {}
         }
         tokio::select! {
@@ -176,13 +180,13 @@ async fn deliver_to(lane: &Lane, cluster: &Cluster, reader: &mut Reader, stop: &
     }
 }
 
-/// The longest wait after so many refusals in a row.
+/// Returns the upper bound of the retry delay after `refusals` consecutive refusals.
 fn wait_after(refusals: u32, retry_max: Duration) -> Duration {
     let doublings = refusals.saturating_sub(REFUSALS_SHORT).min(16);
     retry_max.saturating_mul(1 << doublings).min(REFUSED_MAX).max(retry_max)
 }
 
-/// One life of the connections, from L to the last receipt.
+/// Runs one delivery session, from the brokers' last sequence numbers to the last receipt.
 async fn life(lane: &Lane, core: &mut Resume, reader: &mut Reader, session: Session, stop: &CancellationToken) -> End {
     lane.state(LinkState::Resuming);
     lane.metrics.connects.inc();
@@ -203,7 +207,7 @@ async fn life(lane: &Lane, core: &mut Resume, reader: &mut Reader, session: Sess
         let (producers, last) = (last.len(), last.iter().flatten().max());
         tracing::info!(lane = lane.name, producers, from, ?last, "link is up");
     };
-    // A link that comes and goes is a line an hour, until it holds.
+    // A flapping link is logged once per hour, and again once it is stable.
     let is_new = lane.news.is_new("link is up");
     if is_new {
         up();
@@ -235,21 +239,22 @@ async fn life(lane: &Lane, core: &mut Resume, reader: &mut Reader, session: Sess
     end
 }
 
-/// Reads the outbox ahead of the delivery, and moves the cursor behind it. Ends only when the outbox cannot be read.
+/// Reads ahead from the outbox and advances the cursor as events are confirmed. Returns only on a read error.
 async fn feed(
     reader: &mut Reader,
     mut next: Seq,
     chunks: mpsc::Sender<Vec<Stored>>,
     mut confirmed: watch::Receiver<Seq>,
 ) -> ReadError {
-    // Beside each other: after a read that is broken off, the next one has to go through its whole store again.
+    // Confirm through a second handle so that reads are never canceled. After a canceled read, the next one must scan
+    // its whole segment again.
     let cursor = reader.beside();
     let confirming = async {
         while confirmed.changed().await.is_ok() {
             cursor.confirm(*confirmed.borrow_and_update());
             sleep(CONFIRM_EVERY).await;
         }
-        // The delivery has ended; it is what ends this life.
+        // Delivery has ended, and its result ends the session.
         std::future::pending::<ReadError>().await
     };
     let reading = async {
@@ -271,7 +276,8 @@ async fn feed(
 }
 
 impl Lane {
-    /// The address of this turn, once one is allowed; `None`: none will be.
+    /// Returns the allowed address for attempt `turn`, waiting until there is one. Returns `None` if the allowlist's
+    /// sender is dropped.
     async fn url<'c>(
         &self,
         cluster: &'c Cluster,
@@ -291,7 +297,8 @@ impl Lane {
         }
     }
 
-    /// Waits while a limit lets nothing be sent. Without a connection: even an idle one costs bytes.
+    /// Waits until no data limit or quiet hours apply. The lane stays disconnected meanwhile, because even an idle
+    /// connection uses data.
     async fn permitted(&self) {
         while let Err(held) = self.place.is_open() {
             self.hold(held);
@@ -300,12 +307,12 @@ impl Lane {
     }
 
     fn hold(&self, held: Held) {
-        self.state(LinkState::Held);
+        self.state(LinkState::Paused);
         let why = held.to_string();
         let mut is_known = false;
-        self.links.update(&self.name, |l| is_known = l.held.replace(why.clone()).as_deref() == Some(&why));
+        self.links.update(&self.name, |l| is_known = l.paused_by.replace(why.clone()).as_deref() == Some(&why));
         if !is_known {
-            tracing::info!(lane = self.name, "{why}; events wait on disk");
+            tracing::info!(lane = self.name, "delivery is paused and events stay on disk: {why}");
         }
     }
 
@@ -318,19 +325,19 @@ impl Lane {
 
     pub fn state(&self, state: LinkState) {
         let now = self.clock.unix_ms();
-        self.metrics.held.set(i64::from(state == LinkState::Held));
+        self.metrics.paused.set(i64::from(state == LinkState::Paused));
         self.links.update(&self.name, |l| {
-            // Attempts that fail one after the other are one outage, not many.
+            // Consecutive failed attempts count as one outage.
             let waits = |s| matches!(s, LinkState::Down | LinkState::Connecting);
             if l.state != state && !(waits(l.state) && waits(state) && l.since_ms != 0) {
                 l.since_ms = now;
             }
             l.state = state;
-            l.held = l.held.take().filter(|_| state == LinkState::Held);
+            l.paused_by = l.paused_by.take().filter(|_| state == LinkState::Paused);
         });
     }
 
-    /// Tells the operator what is wrong.
+    /// Reports an error in the metrics, the link status and the log.
     pub fn failed(&self, error: &LaneError) {
         self.metrics.error(error.class());
         let (text, now) = (error.to_string(), self.clock.unix_ms());
@@ -343,26 +350,26 @@ impl Lane {
         }
     }
 
-    /// Whether somebody else wants to deliver as this gateway.
+    /// Records whether another gateway is trying to deliver with this gateway's identity.
     pub fn has_twin(&self, is_there: bool) {
-        self.metrics.twin.set(i64::from(is_there));
+        self.metrics.duplicate_identity.set(i64::from(is_there));
         let mut was_there = false;
         self.links.update(&self.name, |l| {
-            was_there = l.twin.is_some();
-            l.twin = is_there.then(twin);
+            was_there = l.duplicate_identity.is_some();
+            l.duplicate_identity = is_there.then(twin);
         });
         if is_there && !was_there {
             tracing::error!(lane = self.name, "{}", twin());
         }
     }
 
-    /// What the broker does about duplicates.
+    /// Records whether the broker deduplicates, and logs an error if it does not.
     pub fn deduplicated(&self, on: bool) {
         let warning = (!on).then(|| {
             let namespace = self.topic.rsplit_once('/').map_or("", |(n, _)| n).trim_start_matches("persistent://");
             format!(
-                "deduplication is OFF for namespace {namespace}: after a disruption Pulsar stores events twice; run \
-                 `tidegate provision`, or pulsar-admin namespaces set-deduplication {namespace} --enable"
+                "deduplication is OFF for namespace {namespace}, so Pulsar stores events twice after a disruption; \
+                 run `tidegate provision`, or pulsar-admin namespaces set-deduplication {namespace} --enable"
             )
         });
         if let Some(warning) = &warning {
@@ -371,7 +378,7 @@ impl Lane {
         self.links.update(&self.name, |l| l.warning = warning);
     }
 
-    /// Publishes how much is in flight.
+    /// Exports the in-flight counts and the data usage to the metrics and the link status.
     pub fn in_flight(&self, core: &Resume) {
         self.metrics.in_flight.set(core.outstanding_bytes() as i64);
         let (carried, used) = (self.place.traffic.bytes(), self.place.used());
@@ -393,7 +400,7 @@ mod tests {
     use tidegate_common::event::testing::sample;
     use tidegate_storage::outbox::testing;
 
-    /// The only thread that reads is kept busy behind the first read: another one would wait for ever.
+    /// The only blocking thread is kept busy after the first read, so a second read would never finish.
     #[test]
     fn a_receipt_does_not_break_off_what_is_being_read_from_the_disk() {
         let (_dir, config) = testing::config(&["a"]);
@@ -403,7 +410,7 @@ mod tests {
             outbox.writer("a").unwrap().append(vec![sample("x"), sample("y")]).await.unwrap();
             outbox.close().await;
             drop(outbox);
-            // Opened anew it has nothing in memory.
+            // A reopened outbox has nothing cached in memory.
             let outbox = testing::open(&config);
             let (mut reader, seen) = (outbox.reader("a").unwrap(), outbox.reader("a").unwrap());
             let (chunks, mut read) = mpsc::channel(1);

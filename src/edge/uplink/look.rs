@@ -1,4 +1,4 @@
-//! What Pulsar has of a lane, for people who want to know: nothing is delivered.
+//! Queries about a lane's topic for `tidegate doctor` and the failover probe. No events are sent.
 
 use std::collections::HashMap;
 
@@ -7,8 +7,9 @@ use super::open;
 use super::resume::Seq;
 use tidegate_pulsar::wire::{Connector, Pool, requests};
 
-/// How many partitions `topic` has, each of which was found at a broker that can be reached; 0: it is not partitioned, or
-/// will be made when the first producer comes.
+/// Returns the partition count of `topic`, after connecting to the broker of each partition.
+///
+/// Returns 0 if the topic is not partitioned, or will be created by its first producer.
 pub async fn topic(connector: &Connector, url: &str, topic: &str) -> Result<usize, LaneError> {
     let cluster = open::cluster(connector, url)?;
     let mut pool = Pool::new(&cluster);
@@ -19,8 +20,10 @@ pub async fn topic(connector: &Connector, url: &str, topic: &str) -> Result<usiz
     Ok(if topics == [topic] { 0 } else { topics.len() })
 }
 
-/// The highest sequence that the brokers remember of the producer `name`. Opens it and closes it again: only for when the
-/// gateway does not run, whose own producer would have to wait meanwhile.
+/// Returns the highest sequence number that the brokers have stored for the producer `name`.
+///
+/// This briefly opens the producer. Do not call it while the gateway delivers under that name, because its producer
+/// would be locked out.
 pub async fn producer(connector: &Connector, url: &str, topic: &str, name: &str) -> Result<Option<Seq>, LaneError> {
     let session = open::open(connector, url, topic, name).await?;
     let mut by_connection: HashMap<usize, Vec<u64>> = HashMap::new();
@@ -31,7 +34,7 @@ pub async fn producer(connector: &Connector, url: &str, topic: &str, name: &str)
         let ids = by_connection.remove(&index).unwrap_or_default();
         let numbered = ids.into_iter().map(|id| (connection.number(), id));
         let closes = numbered.map(|(request, id)| (request, requests::close_producer(id, request))).collect();
-        // A name is free once its producer is closed, and not only when the broker has found the connection dead.
+        // Closing the producer frees its name immediately, without waiting for the broker to notice a dead connection.
         connection.requests("closing the producer", closes).await?;
     }
     Ok(session.producers.iter().filter_map(|producer| producer.last).max())

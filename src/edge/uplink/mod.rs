@@ -1,8 +1,11 @@
-//! The way up: reads each lane from the outbox and delivers it to Pulsar, once and in order.
+//! Delivers the events of each lane from the outbox to Pulsar, exactly once and in order.
 //!
-//! `resume`, `batch` and `refusal` decide what is sent, `schedule` and `budget` when, `choice` to which of several clusters (pure); `lane`, `deliver` and `pump` move bytes;
-//! `open` and `wire` speak Pulsar, over `pulsar::wire`.
-//! Architecture Invariant: lanes share configuration and the link (`turns`); one lane's trouble never stops another.
+//! Pure modules make the decisions: `resume`, `batch` and `refusal` decide what is sent, `schedule` and `data_budget`
+//! when, and `failover` to which cluster. `lane`, `deliver` and `pump` perform the I/O. `open` and `wire` implement the
+//! Pulsar protocol on top of `pulsar::wire`.
+//!
+//! Architecture Invariant: lanes share only the configuration and the link (`shared_schedule`). A failure in one lane
+//! never stops another.
 
 mod allowed;
 mod batch;
@@ -22,7 +25,7 @@ mod schedule;
 mod text;
 mod token;
 mod turns;
-#[doc(hidden)] // tests/uplink_trap.rs builds a producer without the rule from it
+#[doc(hidden)] // public for tests/uplink_trap.rs, which builds a producer without the resume rule
 pub mod wire;
 
 use std::collections::BTreeMap;
@@ -48,18 +51,18 @@ pub use error::LaneError;
 pub use metrics::Acknowledged;
 use turns::Turns;
 
-/// A link that is told to stop does so at once, unless it waits for the disk.
+/// Maximum time to wait for a lane task to stop. A task stops immediately unless it is waiting for the disk.
 const STOP_MAX: Duration = Duration::from_secs(8);
 
-/// Why the uplink cannot start: the configuration is wrong and will stay so.
+/// Permanent configuration error that prevents the uplink from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A service URL.
-    #[error("uplink.pulsar: {0}")]
+    /// A Pulsar service URL is invalid.
+    #[error("invalid address in uplink.pulsar: {0}")]
     Url(LinkError),
 }
 
-/// The links of all lanes. What it runs ends soon after the `tasks` given to [`Uplink::set`] stop.
+/// Manages the delivery tasks of all lanes. They exit shortly after the `tasks` passed to [`Uplink::configure`] stop.
 pub struct Uplink {
     links: Links,
     clock: Clock,
@@ -67,22 +70,22 @@ pub struct Uplink {
     running: BTreeMap<String, Tasks>,
     config: Option<edge::Uplink>,
     turns: Turns,
-    /// What was sent is kept on disk.
+    /// Whether the task that saves the data usage has been started.
     keeps: bool,
-    /// Of its addresses.
+    /// Pulsar addresses that may receive events.
     allowed: watch::Sender<Allowed>,
-    /// Number of the cluster in use, among those of `config`.
+    /// Index of the cluster in use, within the clusters of `config`.
     at: watch::Sender<usize>,
-    /// Decides about it, where there are several.
+    /// The cluster monitor task, if standby clusters are configured.
     watching: Option<Tasks>,
-    /// Looks when the token ends.
+    /// The task that exports the token's expiry time.
     token: Option<Tasks>,
-    /// The last configuration has led to another cluster.
+    /// Whether the last configuration change switched to a different cluster.
     moved: bool,
 }
 
 impl Uplink {
-    /// Nothing runs yet.
+    /// Creates an idle uplink. [`Uplink::configure`] starts the lanes.
     pub fn new(links: Links, clock: Clock, metrics: &Metrics) -> Self {
         let metrics = metrics::UplinkMetrics::new(metrics);
         let (turns, allowed) = (Turns::new(clock.clone()), watch::Sender::default());
@@ -102,16 +105,20 @@ impl Uplink {
         }
     }
 
-    /// Whether `config` can be set.
+    /// Checks that all Pulsar addresses in `config` can be parsed.
     pub fn check(config: &edge::Uplink) -> Result<(), StartError> {
         let urls = config.clusters().into_iter().flat_map(|cluster| cluster.urls);
         urls.into_iter().try_for_each(|url| Address::parse(&url).map(drop)).map_err(StartError::Url)
     }
 
-    /// Runs one task per open lane of `outbox`, also for lanes that are configured no more and have events to deliver; with no
-    /// Pulsar configured, none. They send to `allowed` addresses alone. If `[uplink]` has changed, or an address is not
-    /// allowed any more, the running ones are stopped first: they wait for no receipts, what is not confirmed is sent again.
-    /// Limits of the link take effect without that. To be called again once dropped half-way.
+    /// Applies `config` and runs one delivery task per open lane of `outbox`, unless no Pulsar address is configured.
+    ///
+    /// This includes lanes that were removed from the configuration but still have a backlog. Events go only to
+    /// `allowed` addresses.
+    ///
+    /// If `[uplink]` has changed or an address is no longer allowed, the running tasks are stopped first, without
+    /// waiting for receipts. Unconfirmed events are sent again. Changed link limits apply without a restart. If the
+    /// future is dropped before it completes, call this method again.
     pub async fn set(
         &mut self,
         tasks: &Tasks,
@@ -129,7 +136,7 @@ impl Uplink {
             let parts = self.running.values().chain(&self.watching).chain(&self.token);
             let ended = join_all(parts.map(|part| part.stop(STOP_MAX))).await;
             if ended.contains(&false) {
-                tracing::warn!("a link did not end within {STOP_MAX:?}; it will not send any more");
+                tracing::warn!("an uplink task did not stop within {STOP_MAX:?}; it will not send any more events");
             }
             self.running.clear();
             (self.watching, self.token) = (None, None);
@@ -139,7 +146,7 @@ impl Uplink {
             self.moved = before.is_some() && before != name(&links, at);
             self.at.send_replace(at);
             self.config = Some(links);
-            // Whoever has not ended gets no other address.
+            // Use a new channel, so that a task that failed to stop never learns the new addresses.
             self.allowed = watch::Sender::new(allowed);
         } else {
             self.allowed.send_replace(allowed);
@@ -159,7 +166,7 @@ impl Uplink {
         if self.token.is_none() {
             let (part, end) = (tasks.part(), self.metrics.token_end.clone());
             let watch = token::watch(Credentials::from(&config.uplink), end, part.stopping().clone());
-            part.spawn_contained("end of the token", watch);
+            part.spawn_contained("token expiry", watch);
             self.token = Some(part);
         }
         Ok(())
@@ -182,27 +189,28 @@ impl Uplink {
             metrics: self.metrics.clone(),
         };
         let part = tasks.part();
-        part.spawn("choice of the cluster", watch.run(part.stopping().clone()));
+        part.spawn("cluster monitor", watch.run(part.stopping().clone()));
         self.watching = Some(part);
     }
 
-    /// Number of the cluster in use; changes when events go to another one.
+    /// Returns a receiver for the index of the cluster in use, which changes on failover.
     pub fn cluster(&self) -> watch::Receiver<usize> {
         self.at.subscribe()
     }
 
-    /// Which of the clusters of `config` is in use: the first, if they are others than those that events go to now.
+    /// Returns the index of the cluster in use within `config`, or 0 if `config` lists different clusters than the
+    /// running uplink.
     pub fn cluster_of(&self, config: &edge::Uplink) -> usize {
         let same = self.config.as_ref().is_some_and(|now| now.clusters() == config.clusters());
         if same { *self.at.borrow() } else { 0 }
     }
 
-    /// What its links say of themselves.
+    /// Returns the link status of all lanes.
     pub fn links(&self) -> &Links {
         &self.links
     }
 
-    /// What Pulsar has acknowledged of a lane's events, also in times to come.
+    /// Returns live counters of the events that Pulsar has confirmed for `lane`.
     pub fn acknowledged(&self, lane: &str) -> Acknowledged {
         self.metrics.of(lane).acknowledged()
     }
@@ -243,7 +251,8 @@ impl Uplink {
     }
 }
 
-/// What a running link has to be made anew for: not for the limits, which [`Turns`] follows.
+/// Returns `uplink` with its limits reset, to detect changes that need a reconnect. [`SharedSchedule`] applies limits
+/// live.
 fn without_limits(uplink: &edge::Uplink) -> edge::Uplink {
     let edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, .. } = edge::Uplink::default();
     edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, ..uplink.clone() }
@@ -257,7 +266,7 @@ mod tests {
     use tidegate_config::edge::Hours;
     use tidegate_storage::outbox::testing;
 
-    /// What waits for that is no reason to wake anybody.
+    /// A backlog caused by quiet hours must not trigger an alert.
     #[tokio::test]
     async fn a_lane_shows_while_quiet_hours_hold_it_back() {
         let (_dir, mut config) = testing::config(&["a"]);
@@ -267,7 +276,7 @@ mod tests {
         for (hours, held) in [(vec![Hours::parse("00:00-24:00").unwrap()], 1), (Vec::new(), 0)] {
             config.uplink.quiet_hours = hours;
             uplink.set(&tasks, &config, Allowed::All, &outbox).await.unwrap();
-            let (line, begun) = (format!("tidegate_uplink_held{{lane=\"a\"}} {held}\n"), Instant::now());
+            let (line, begun) = (format!("tidegate_uplink_paused{{lane=\"a\"}} {held}\n"), Instant::now());
             while !metrics.text().unwrap().contains(&line) {
                 assert!(begun.elapsed() < Duration::from_secs(20), "no {line} in {}", metrics.text().unwrap());
                 tokio::time::sleep(Duration::from_millis(10)).await;

@@ -1,4 +1,4 @@
-//! Opens a lane's topic: how many partitions, who owns each, and a producer on each, with the broker's L.
+//! Opens a lane's topic: looks up the partitions and their brokers, and creates a producer on each partition.
 
 use std::collections::HashMap;
 
@@ -11,31 +11,31 @@ use tidegate_pulsar::names;
 use tidegate_pulsar::wire::lookup::Place;
 use tidegate_pulsar::wire::{Address, Cluster, Connection, Connector, LinkError, Pool, requests};
 
-/// Most partitions of one lane: each costs a producer at the broker and a batch in memory here.
+/// Maximum number of partitions per lane. Each one costs a producer on the broker and a batch buffer in the gateway.
 pub const PARTITIONS_MAX: usize = 1024;
 
-/// A lane's topic, open on all its partitions.
+/// A lane's topic with an open producer on every partition.
 pub struct Session {
-    /// Of all producers.
+    /// Producer name, shared by all partitions.
     pub name: String,
-    /// Connections that have producers.
+    /// Broker connections, each with at least one producer.
     pub connections: Vec<Connection>,
-    /// One per partition; its number is the producer's id.
+    /// One producer per partition. The index is also the Pulsar producer ID.
     pub producers: Vec<Producer>,
 }
 
-/// One partition's producer.
+/// An open Pulsar producer on one partition.
 #[derive(Clone, Debug)]
 pub struct Producer {
-    /// Index of its connection.
+    /// Index into [`OpenTopic::connections`].
     pub connection: usize,
-    /// The partition's topic.
+    /// Full topic name of the partition.
     pub topic: String,
-    /// L.
+    /// Last sequence number that the broker has stored for this producer name, called L in `resume`.
     pub last: Option<Seq>,
 }
 
-/// Opens `topic` at the cluster of `url` with producers named `name`.
+/// Opens a producer called `name` on every partition of `topic`, in the cluster at `url`.
 pub async fn open(connector: &Connector, url: &str, topic: &str, name: &str) -> Result<Session, LaneError> {
     let cluster = cluster(connector, url)?;
     let mut pool = Pool::new(&cluster);
@@ -45,7 +45,7 @@ pub async fn open(connector: &Connector, url: &str, topic: &str, name: &str) -> 
     for (i, place) in owners.iter().enumerate() {
         by_place.entry(place).or_default().push(i);
     }
-    // A connection that only served lookups closes here, when the pool ends.
+    // Connections that were only used for lookups close when the pool is dropped.
     let groups = by_place.into_iter().map(|(place, indices)| {
         let pooled = pool.remove(place);
         let (topics, cluster) = (&topics, &cluster);
@@ -70,7 +70,6 @@ pub async fn open(connector: &Connector, url: &str, topic: &str, name: &str) -> 
     Ok(session)
 }
 
-/// The cluster of `url`.
 pub(super) fn cluster(connector: &Connector, url: &str) -> Result<Cluster, LinkError> {
     Ok(Cluster { connector: connector.clone(), service: (Address::parse(url)?, None) })
 }

@@ -1,4 +1,4 @@
-//! Lookup as a cluster does it, with brokers played by the test: redirections, several owners, a proxy.
+//! Tests topic lookup against fake brokers: redirects, several owners, and a proxy.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -24,9 +24,9 @@ use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::frame;
 use tidegate_storage::outbox::testing;
 
-/// What brokers were asked, as "who: what".
+/// Requests that the brokers received, as "broker: request".
 type Log = Arc<Mutex<Vec<String>>>;
-/// Answers a lookup of a topic, by the word of another broker or not.
+/// Handler for a topic lookup; the flag is `authoritative`.
 type Lookup = Arc<dyn Fn(&str, bool) -> CommandLookupTopicResponse + Send + Sync>;
 
 struct Fake {
@@ -41,7 +41,7 @@ impl Fake {
         (Self { name, listener }, url)
     }
 
-    /// Takes connections for ever.
+    /// Accepts connections forever.
     fn run(self, log: Log, lookup: Lookup) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut clients = futures_util::stream::FuturesUnordered::new();
@@ -145,7 +145,7 @@ async fn redirections_are_followed_to_each_partitions_owner() {
     let (to_a, to_b) = (a_url.clone(), b_url);
     let at_a: Lookup = Arc::new(move |topic, authoritative| {
         assert!(!authoritative);
-        // a owns partition 0, and sends to b for the other.
+        // Broker a owns partition 0 and redirects to b for the other.
         if topic.ends_with('0') { found(LookupType::Connect, &to_a) } else { found(LookupType::Redirect, &to_b) }
     });
     let b_again = format!("pulsar://{}", b.listener.local_addr().unwrap());
@@ -196,12 +196,12 @@ async fn brokers_that_send_in_circles_are_given_up() {
     assert!(matches!(error, LaneError::Link(LinkError::Redirects { .. })), "{error}");
 }
 
-/// How often a lane tries whose attempts fail, each as `error` says of its number: about `most` times, unless `within` is over before.
+/// Counts a lane's attempts when attempt n fails with `error(n)`. Stops after about `most` attempts or after `within`.
 async fn attempts(error: fn(usize) -> ServerError, most: usize, within: Duration) -> usize {
     let (a, url) = Fake::bind("a").await;
     let lookups = Arc::new(AtomicUsize::new(0));
     let counted = lookups.clone();
-    // Of two partitions.
+    // Each attempt looks up two partitions.
     let attempts = move || lookups.load(Ordering::Relaxed) / 2;
     let refused: Lookup = Arc::new(move |_, _| CommandLookupTopicResponse {
         error: Some(error(counted.fetch_add(1, Ordering::Relaxed) / 2) as i32),
@@ -226,15 +226,15 @@ async fn attempts(error: fn(usize) -> ServerError, most: usize, within: Duration
     }
 }
 
-/// While brokers are restarted, thousands of gateways ask those that are left.
+/// During a broker restart, thousands of gateways send lookups to the remaining brokers.
 #[tokio::test]
 async fn a_cluster_that_is_not_ready_is_asked_less_and_less_often() {
     let attempts = attempts(|_| ServerError::ServiceNotReady, usize::MAX, Duration::from_secs(1)).await;
-    // With the shortest waits that there can be it is the 13th that comes too late.
+    // Even with the shortest possible backoff, the 13th attempt falls outside the second.
     assert!((1..13).contains(&attempts), "{attempts} attempts in a second");
 }
 
-/// One of two addresses may refuse for ever while the broker at the other one comes and goes.
+/// One of two addresses may reject forever while the broker at the other is intermittently available.
 #[tokio::test]
 async fn only_refusals_in_a_row_make_a_lane_wait_longer() {
     let error = |attempt: usize| match attempt % 3 {

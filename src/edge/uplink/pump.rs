@@ -1,4 +1,4 @@
-//! Moves bytes between one connection and its lane: frames out, answers in.
+//! Performs the socket I/O of one broker connection: writes the lane's frames and forwards the broker's messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,56 +12,50 @@ use tidegate_pulsar::wire::connection::{Io, answered};
 use tidegate_pulsar::wire::frame::Frames;
 use tidegate_pulsar::wire::{Connection, Frame, LinkError};
 
-/// Answers read and not yet looked at; the reader waits when there are more.
+/// Maximum number of broker messages queued for the lane. Reading pauses when the queue is full.
 pub const ANSWERS_MAX: usize = 1024;
 
-/// What a broker says while events flow.
+/// A message that the broker sends to a producer connection.
 pub enum Answer {
-    /// A unit is stored, or was already.
+    /// A send receipt: the batch is stored, or was already stored.
     Receipt {
-        /// The producer's number.
         producer: u64,
-        /// The unit's lowest sequence.
+        /// Lowest sequence number of the batch.
         seq: u64,
-        /// It was dropped as a duplicate.
+        /// Whether the broker dropped the batch as a duplicate.
         duplicate: bool,
     },
-    /// A unit is refused.
+    /// A send error: the broker rejected a batch.
     Refused {
-        /// The producer's number.
         producer: u64,
-        /// The unit's sequence.
+        /// Lowest sequence number of the rejected batch.
         seq: u64,
-        /// Pulsar's code.
+        /// Pulsar's `ServerError` code.
         code: i32,
-        /// Its words.
         message: String,
     },
-    /// A producer is closed by the broker.
+    /// The broker closed the producer.
     Closed {
-        /// The producer's number.
         producer: u64,
     },
-    /// It wants to know whether we live.
     Ping,
-    /// It lives.
     Pong,
-    /// It wants to see the token again.
+    /// An authentication challenge: the broker requests the token again.
     Challenge,
-    /// The answer to a request of ours.
+    /// The response to a request, with its request ID.
     Reply(u64, Box<BaseCommand>),
 }
 
-/// The way to a connection from its lane.
+/// A lane's handle for writing to one broker connection.
 pub struct Pipe {
-    /// Frames to write. Not bounded here: every frame counts as in flight before it is put here, so
-    /// `uplink.window` bounds them.
+    /// Frames to write. The channel can be unbounded because every frame already counts against `uplink.window`.
     pub frames: mpsc::UnboundedSender<Bytes>,
-    /// Bytes that the system has taken.
+    /// Total bytes written to the socket.
     pub written: Arc<AtomicU64>,
 }
 
-/// A pipe, and the work behind it: to be polled; it ends with the connection.
+/// Splits a connection into a [`Pipe`] and a driver future. The driver must be polled, and completes when the
+/// connection ends.
 pub fn start(
     connection: Connection,
     index: usize,
@@ -89,19 +83,19 @@ async fn write(
     while let Some(mut frames) = queue.recv().await {
         while frames.has_remaining() {
             match io.write_buf(&mut frames).await {
-                Ok(0) => return "the connection takes no more".to_owned(),
+                Ok(0) => return "the socket accepts no more data".to_owned(),
                 Ok(n) => written.fetch_add(n as u64, Ordering::Relaxed),
                 Err(e) => return e.to_string(),
             };
         }
-        // TLS gathers records; plain TCP has nothing to flush.
+        // TLS buffers records and needs a flush. For plain TCP, this is a no-op.
         if queue.is_empty()
             && let Err(e) = io.flush().await
         {
             return e.to_string();
         }
     }
-    "closed by us".to_owned()
+    "closed by the gateway".to_owned()
 }
 
 async fn read(
@@ -124,7 +118,7 @@ async fn read(
             if let Some(answer) = answer
                 && answers.send((index, answer)).await.is_err()
             {
-                return lost("closed by us".to_owned());
+                return lost("closed by the gateway".to_owned());
             }
         }
         match io.read_buf(&mut input).await {
@@ -137,7 +131,7 @@ async fn read(
 
 fn understood(command: BaseCommand) -> Option<Answer> {
     if let Some(receipt) = command.send_receipt {
-        // The id of something that was not stored: (-1, -1) in Java's signed numbers.
+        // Pulsar marks a duplicate with the message ID (-1, -1), which reads as `u64::MAX` here.
         let duplicate = receipt.message_id.is_some_and(|id| id.ledger_id == u64::MAX && id.entry_id == u64::MAX);
         return Some(Answer::Receipt { producer: receipt.producer_id, seq: receipt.sequence_id, duplicate });
     }

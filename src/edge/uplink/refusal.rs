@@ -1,30 +1,30 @@
-//! What it says of an event that the broker refuses its message. [pure]
+//! Decides whether a broker's send error is caused by the event itself. [pure]
 //!
-//! An event that is refused *for itself* leaves its lane and becomes a dead letter. Where the topic refuses whatever comes, the
-//! lane waits, says why, and tries again: it must never be emptied into the dead letters.
+//! An event that is rejected for its own content becomes a dead letter. If the topic rejects every message, the lane
+//! reports the error and retries, because it must never drain into the dead letters.
 //!
-//! A 4.0.7 broker answers a message with these errors and no others (its `Producer.checkAndStartPublish`,
+//! A Pulsar 4.0.7 broker responds to a message with only these errors (see its `Producer.checkAndStartPublish`,
 //! `PersistentTopic.publishMessage` and `MessagePublishContext.getServerError`):
 //!
-//! | code | its words | who is refused |
+//! | code | message | applies to |
 //! |---|---|---|
-//! | `NotAllowedError` | "Exceed maximum message size" | the event: it is larger than the topic's own limit, which no client is told (seen in tests/uplink_trap.rs) |
-//! | `NotAllowedError` | others, such as those of a shadow topic | every message |
+//! | `NotAllowedError` | "Exceed maximum message size" | this event: it exceeds the topic's own limit, which clients are not told (seen in tests/uplink_trap.rs) |
+//! | `NotAllowedError` | others, for example on a shadow topic | every message |
 //! | `MetadataError` | "Messages must be encrypted" | every message |
-//! | `ChecksumError` | | nobody: the bytes were changed on their way |
-//! | `PersistenceError`, `TopicTerminatedError` | | every message, for now or until the topic is made anew |
+//! | `ChecksumError` | | no message: the bytes were corrupted in transit |
+//! | `PersistenceError`, `TopicTerminatedError` | | every message, temporarily or until the topic is recreated |
 //!
-//! Permissions, schemas and quotas never refuse a single message: the broker closes the producer, or does not open it.
+//! Permissions, schemas and quotas never reject a single message. The broker closes the producer or refuses to open it.
 //!
-//! The broker's own limit is told at the connection, so an event beyond it is not even sent.
+//! The broker-wide size limit is announced on connect, so an event that exceeds it is never sent.
 
 use pulsar::message::proto::ServerError;
 
-/// Events with messages of up to this size are ordinary ones. A limit that refuses these is a mistake in somebody's settings
-/// and not a property of the event.
+/// Message size in bytes that every topic is expected to accept. A lower limit is treated as a misconfiguration, not as
+/// a fault of the event.
 pub const ORDINARY_BYTES: usize = 4 << 10;
 
-/// Whether a refusal with this code and these words is because of the message's size.
+/// Returns whether a send error with this code and message means that the Pulsar message is too large.
 pub fn is_for_size(code: i32, words: &str) -> bool {
     ServerError::try_from(code) == Ok(ServerError::NotAllowedError)
         && words.to_ascii_lowercase().contains("maximum message size")

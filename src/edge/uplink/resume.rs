@@ -1,176 +1,163 @@
-//! The resume rule: what of a lane is sent alone, what in batches, and what has arrived. [pure]
+//! State machine that decides which events of a lane are sent individually or in batches, and which are
+//! confirmed. [pure]
 //!
-//! Pulsar compares only the lowest sequence id of a batch with the highest it has accepted from the
-//! producer, drops a batch that fails the comparison *and acknowledges it*. So after every start and
-//! every disruption (verified on a 4.0.7 broker, tests/uplink_trap.rs):
+//! Pulsar's deduplication compares only the lowest sequence ID of a batch with the highest one accepted from the
+//! producer. It drops a batch that fails this check *and still acknowledges it*. The lane therefore follows this resume
+//! rule after every start and disruption (verified on a 4.0.7 broker, tests/uplink_trap.rs):
 //!
-//! 1. the producer is opened and the broker names L, the highest sequence it has *pushed* (not stored);
-//! 2. what is not confirmed up to L is sent alone, each answered "stored", "duplicate" or an error;
-//! 3. what lies beyond L is sent in batches: none of them can straddle what is stored;
-//! 4. on any doubt: everything again from 1, with the outbox as the only state.
+//! 1. Open the producer. The broker returns L, the highest sequence number that it has *pushed* (not necessarily
+//!    stored).
+//! 2. Send unconfirmed events up to L individually. Each is answered with "stored", "duplicate" or an error.
+//! 3. Send events beyond L in batches, none of which can overlap the stored range.
+//! 4. On any inconsistency, restart at step 1 with the outbox as the only state.
 //!
-//! The same comparison makes a refused unit that later ones have overtaken undeliverable: its sequences are below what is stored.
-//! A message can only be refused for its size (`refusal`), so nothing is sent behind one that is larger than any the topic has
-//! taken, nor behind an event that was refused before; such an event goes alone. What is refused alone is set aside.
+//! The same check makes a rejected batch undeliverable once later batches have been stored, because its sequence
+//! numbers are then too low. Size is the only cause for rejecting a single message (see `refusal`). So nothing is
+//! pipelined behind a message that is larger than any the topic has accepted. A previously rejected event is sent
+//! individually with nothing behind it, and is dead-lettered if it is rejected again.
 //!
-//! A lane has one producer per partition. Sequences increase within a partition with gaps, because
-//! neighbours went to other partitions; and in the lane with gaps, because the outbox may have given up
-//! some. Receipts come in the order of sending per producer, so a partition's unconfirmed events start
-//! at its oldest unit, and the lane is confirmed up to just below the lowest of these.
+//! A lane has one producer per partition. Sequence numbers have gaps within a partition, because neighboring events go
+//! to other partitions, and within the lane, because the outbox may evict events. Receipts arrive in send order per
+//! producer, so a partition's unconfirmed events start at its oldest batch. The lane is confirmed up to just below the
+//! lowest of these starts.
 
 use std::collections::VecDeque;
 
 use super::batch::{Limits, Open};
 use super::refusal::ORDINARY_BYTES;
 
-/// Position of an event in its lane.
+/// Sequence number: the position of an event in its lane.
 pub type Seq = u64;
 
-/// What happened.
+/// Input to [`Resume::handle`].
 #[derive(Clone, Debug)]
 pub enum Input<'a> {
-    /// All producers are open.
+    /// The producers of all partitions have been opened.
     Opened {
-        /// `last_sequence_id` of each partition's producer; `None`: the broker knows none.
+        /// `last_sequence_id` (L) of each partition's producer, or `None` if the broker has none.
         last: &'a [Option<Seq>],
-        /// Last sequence the outbox has given to an event.
+        /// Highest sequence number that the outbox has durably assigned.
         last_durable: Seq,
     },
-    /// The lane's next event. Ask [`Resume::has_room`] first.
+    /// The lane's next event. Check [`Resume::has_capacity`] first.
     Event {
-        /// Its sequence, above all earlier ones of this connection.
+        /// Sequence number, higher than all earlier ones in this session.
         seq: Seq,
-        /// Where its key belongs.
+        /// Partition that the event's key maps to.
         partition: usize,
-        /// Its size as sent.
+        /// Encoded size of the event in bytes.
         bytes: usize,
     },
-    /// No further event can be taken now.
+    /// No more events are available now, so partly filled batches may be sent.
     Flush,
-    /// The broker has answered the oldest unit of `partition`.
+    /// The broker sent a receipt for the oldest in-flight batch of `partition`.
     Receipt {
-        /// Whose.
         partition: usize,
-        /// Sequence it names: the unit's lowest.
+        /// Sequence ID in the receipt, which is the lowest one in the batch.
         seq: Seq,
-        /// It was dropped as already stored: the message id is (-1,-1).
+        /// Whether the broker dropped the batch as a duplicate, signaled by the message ID (-1, -1).
         duplicate: bool,
     },
-    /// The broker has refused a unit for good: it was not stored, and what was sent behind it may have been.
+    /// The broker permanently rejected a batch. Batches sent after it may have been stored.
     Refused {
-        /// Whose.
         partition: usize,
-        /// A sequence of the unit: brokers name its highest here.
+        /// Any sequence number in the batch. Brokers report the highest one.
         seq: Seq,
-        /// Because of its size: smaller ones are taken.
+        /// Whether the batch was rejected for its size, so that smaller ones may succeed.
         for_size: bool,
     },
-    /// An event is a dead letter now, durably: the lane's next one, or one that [`Effect::SetAside`] named.
+    /// An event is durably stored as a dead letter: either the lane's next event, or one named by
+    /// [`Effect::DeadLetter`].
     Aside {
-        /// Its sequence.
         seq: Seq,
     },
-    /// One producer was closed and opened again with nothing in flight, to see what the broker remembers.
+    /// An idle producer was closed and reopened to test whether the broker deduplicates.
     Probed {
-        /// Whose.
         partition: usize,
-        /// Its `last_sequence_id` now.
+        /// The producer's `last_sequence_id` after reopening.
         last: Option<Seq>,
     },
-    /// The connection is gone, or was given up.
+    /// The connection was lost or closed.
     Lost,
 }
 
-/// What to do, in this order.
+/// Effect that the caller of [`Resume::handle`] must perform, in the order returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Send the event just given by itself.
+    /// Send the current event as a batch of one.
     Alone {
-        /// To which partition.
         partition: usize,
-        /// Its sequence.
         seq: Seq,
-        /// It may have to be set aside: keep it until nothing of its partition is in flight.
+        /// Whether the event may have to be dead-lettered. If so, keep a copy while its partition has anything in
+        /// flight.
         suspect: bool,
     },
-    /// Put the event just given into the open batch of `partition`.
+    /// Append the current event to the open batch of `partition`.
     Append {
-        /// Which partition's.
         partition: usize,
     },
     /// Send the open batch of `partition`.
     Cut {
-        /// Which partition's.
         partition: usize,
-        /// What is in it.
         batch: Open,
     },
-    /// This event can never be delivered under its sequence. Make it a dead letter, and say so with [`Input::Aside`]; until then
-    /// it counts as in flight.
+    /// Move this event to the dead letters, because it can never be delivered under its sequence number.
+    ///
+    /// The event counts as in flight until the caller passes [`Input::DeadLettered`].
     SetAside {
-        /// Whose it is.
         partition: usize,
-        /// Its sequence.
         seq: Seq,
     },
-    /// Everything up to here has arrived.
+    /// All events up to and including `through` are confirmed.
     Confirm {
-        /// Inclusive.
         through: Seq,
     },
-    /// Give the connection up and start again at rule 1.
+    /// Close the connection and restart the resume rule from step 1.
     Restart(Doubt),
-    /// The broker does not remember what it confirmed: its deduplication is off.
+    /// The broker forgot a sequence number that it had confirmed, so deduplication is off.
     NotRemembered,
-    /// The broker remembers: deduplication is on.
+    /// The broker remembers confirmed sequence numbers, so deduplication is on.
     Remembered,
 }
 
-/// How a copied outbox gets an identity of its own. What it has taken since it was copied is nowhere else.
-pub const NEW_IDENTITY: &str = "stop the service, `tidegate outbox export` what waits, move <data_dir>/outbox away, \
-                                `tidegate outbox import` it and start the service; what waited already when the disk was \
-                                copied arrives twice";
+/// Operator instructions for giving a copied outbox a new identity. The export is needed because events accepted since
+/// the copy exist nowhere else.
+pub const NEW_IDENTITY: &str = "stop the service, save the backlog with `tidegate outbox export`, move <data_dir>/outbox away, run `tidegate \
+     outbox import` and start the service (events that were already waiting when the disk was copied arrive twice)";
 
-/// Why a connection cannot be trusted any more. Nothing is lost by it.
+/// Contradiction between the broker's responses and the lane's state that forces a reconnect. No events are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Doubt {
-    /// A receipt that fits nothing in flight.
-    #[error("the broker answered sequence {got} of partition {partition}, {expected} was next")]
+    #[error("the broker sent a receipt for sequence {got} on partition {partition}, but {expected} was expected")]
     Unexpected {
-        /// Whose.
         partition: usize,
-        /// What it named.
         got: Seq,
-        /// What was next; 0: nothing was in flight.
+        /// Lowest sequence number of the oldest batch in flight, or 0 if there was none.
         expected: Seq,
     },
-    /// A batch was dropped as a duplicate although it began beyond L: nobody knows which of its events are stored.
+    /// A batch that started beyond L was dropped as a duplicate, so it is unknown which of its events are stored.
     #[error("the broker dropped a batch ({lowest} to {highest}, partition {partition}) as a duplicate")]
     BatchDropped {
-        /// Whose.
         partition: usize,
-        /// Its lowest sequence.
         lowest: Seq,
-        /// Its highest.
         highest: Seq,
     },
-    /// The broker has events of this stream that this outbox never had. Sending would drop new events as duplicates.
+    /// The broker has sequence numbers that this outbox never assigned, and would drop new events as duplicates.
     #[error(
-        "the broker already has events of this gateway up to sequence {last}, its outbox ends at {last_durable}: the \
-         outbox was copied, restored from a backup, or its disk lost in a power cut what it had reported as written. \
-         Nothing is sent, because the broker would take new events for old ones. For a new identity {steps}",
+        "the broker already has events of this gateway up to sequence {last}, but the outbox ends at {last_durable}: \
+         it was copied, restored from a backup, or lost synced writes in a power failure. Delivery is stopped \
+         because the broker would drop new events as duplicates; to get a new identity, {steps}",
         steps = NEW_IDENTITY
     )]
     AheadOfOutbox {
-        /// The broker's L.
+        /// The producer's `last_sequence_id` on the broker.
         last: Seq,
-        /// The outbox's end.
         last_durable: Seq,
     },
 }
 
-/// Refused units remembered; when there are more, the newest ones count as one wide range: an event that is kept
-/// needlessly is better than one that is lost.
+/// Maximum number of rejected ranges to remember. Further ones are merged into the newest range, because a needless
+/// dead letter is better than a lost event.
 const REFUSED_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -179,20 +166,21 @@ struct Unit {
     highest: Seq,
     events: usize,
     bytes: usize,
-    /// Of its message; 0: it is not written yet.
+    /// Size of the Pulsar message in bytes, or 0 until it has been encoded.
     size: usize,
-    /// An event that was refused before, or is as large as one that was.
+    /// Whether this is a single event that was rejected before, or is at least as large as a rejected one.
     suspect: bool,
 }
 
-/// Sequences that were refused together.
+/// Range of sequence numbers that the broker rejected in one batch.
 #[derive(Clone, Copy, Debug)]
 struct Refused {
     partition: usize,
     lowest: Seq,
     highest: Seq,
-    /// The broker had later ones when its L was next seen; `None`: it was not seen since. Only then is "duplicate" a lie:
-    /// otherwise these were stored when they were sent again.
+    /// Whether the broker had stored later events at the next reconnect, or `None` before that reconnect.
+    ///
+    /// Only then is a "duplicate" receipt for this range false. Otherwise, it means that a resend was stored.
     overtaken: Option<bool>,
 }
 
@@ -204,11 +192,11 @@ impl Refused {
 
 #[derive(Clone, Debug, Default)]
 struct Partition {
-    /// L when the producer was opened; 0: none. Sequences start at 1.
+    /// L at the time the producer was opened, or 0 if there was none. Sequence numbers start at 1.
     last: Seq,
     open: Open,
     in_flight: VecDeque<Unit>,
-    /// The newest unit in flight may be refused: nothing is sent behind it.
+    /// Whether the newest in-flight batch might be rejected, in which case nothing is sent behind it.
     on_trial: bool,
 }
 
@@ -217,10 +205,10 @@ impl Partition {
         self.in_flight.is_empty() && self.open.events == 0
     }
 
-    /// The oldest unit needs no answer any more.
+    /// Removes and returns the oldest in-flight batch.
     fn pop(&mut self) -> Unit {
         let unit = self.in_flight.pop_front().unwrap_or_default();
-        // One on trial has nothing behind it.
+        // A batch that might be rejected is always the last one in flight.
         self.on_trial &= !self.in_flight.is_empty();
         unit
     }
@@ -230,31 +218,31 @@ impl Partition {
     }
 }
 
-/// What the broker is known to do about duplicates.
+/// Progress in finding out whether the broker deduplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Memory {
     Unknown,
-    /// Events were stored since the producers were opened, so a probe can tell.
+    /// Events have been stored since the producers were opened, so a probe would be conclusive.
     Testable,
     Known,
 }
 
-/// One lane's state. It outlives connections.
+/// Delivery state machine of one lane. It is kept across connections.
 #[derive(Clone, Debug)]
 pub struct Resume {
     limits: Limits,
     partitions: Vec<Partition>,
     refused: Vec<Refused>,
-    /// Size of the largest message that the topic is known to take.
+    /// Size in bytes of the largest message that the topic is known to accept.
     proven: usize,
-    /// Bytes of the smallest event that was refused alone for its size.
+    /// Size in bytes of the smallest single event that was rejected as too large.
     too_large: usize,
-    /// Half of the smallest batch that was.
+    /// Batch size limit in bytes: half of the smallest batch that was rejected as too large.
     batch_bytes_max: usize,
-    /// Highest stored by this process, per partition; grows with the partitions.
+    /// Highest sequence number stored by this process, per partition. The list grows if partitions are added.
     stored: Vec<Seq>,
     confirmed: Seq,
-    /// Highest sequence taken on this connection.
+    /// Highest sequence number accepted for sending in this session.
     taken: Seq,
     outstanding_bytes: usize,
     outstanding_events: usize,
@@ -264,7 +252,7 @@ pub struct Resume {
 }
 
 impl Resume {
-    /// A lane of which everything up to `confirmed` has arrived.
+    /// Creates the state for a lane that is confirmed up to and including `confirmed`.
     pub fn new(confirmed: Seq, limits: Limits) -> Self {
         Self {
             limits,
@@ -284,12 +272,12 @@ impl Resume {
         }
     }
 
-    /// From here on so many bytes may be under way, and be in a batch.
+    /// Sets the maximum bytes in flight and the maximum bytes per batch.
     pub fn limit(&mut self, window: usize, batch_bytes: usize) {
         self.limits = Limits { window, batch_bytes, ..self.limits };
     }
 
-    /// Where to read the outbox from after [`Input::Opened`].
+    /// Returns the sequence number from which to read the outbox after [`Input::Opened`].
     pub fn next(&self) -> Seq {
         #[cfg(test)]
         if self.bug == Some(tests::Bug::NoResend) {
@@ -298,8 +286,10 @@ impl Resume {
         self.confirmed + 1
     }
 
-    /// The event `seq` of `bytes` may be taken. One always may when nothing is in flight, whatever its size;
-    /// none while a probe waits for its turn, or the partition for the answer to something that may be refused.
+    /// Returns whether the event `seq` of size `bytes` can be accepted now.
+    ///
+    /// The window never blocks an event when nothing is in flight. No event is accepted while a probe is pending, or
+    /// while its partition awaits the receipt for a batch that might be rejected.
     pub fn has_room(&self, seq: Seq, partition: usize, bytes: usize) -> bool {
         let p = &self.partitions[partition];
         self.memory != Memory::Testable
@@ -312,12 +302,12 @@ impl Resume {
         bytes >= self.too_large || self.refused.iter().any(|r| r.has(partition, seq))
     }
 
-    /// The unit just sent to `partition` became a message of `size` bytes, as the broker measures it.
+    /// Records the size of the message that was just sent to `partition`, as the broker measures it.
     pub fn written(&mut self, partition: usize, size: usize) {
         let p = &mut self.partitions[partition];
         if let Some(unit) = p.in_flight.back_mut() {
             unit.size = size;
-            // Up to L there is nothing left that could overtake.
+            // Events up to L have already been overtaken, so holding back later ones would not help.
             p.on_trial |= size > self.proven && unit.lowest > p.last;
         }
         #[cfg(test)]
@@ -326,28 +316,28 @@ impl Resume {
         }
     }
 
-    /// Events taken and not confirmed.
+    /// Returns the number of events that were accepted for sending and are not confirmed yet.
     pub fn outstanding_events(&self) -> usize {
         self.outstanding_events
     }
 
-    /// Their bytes.
     pub fn outstanding_bytes(&self) -> usize {
         self.outstanding_bytes
     }
 
-    /// The lowest sequence of a partition that was taken and not answered; `None`: there is none.
+    /// Returns the lowest unconfirmed sequence number of a partition, if any.
     pub fn unanswered(&self, partition: usize) -> Option<Seq> {
         self.partitions.get(partition).and_then(Partition::lowest_unconfirmed)
     }
 
-    /// Something was sent and not answered.
+    /// Returns whether any batch is in flight.
     pub fn awaits_receipts(&self) -> bool {
         self.partitions.iter().any(|p| !p.in_flight.is_empty())
     }
 
-    /// A partition whose producer should be closed and opened again, to learn whether the broker
-    /// remembers: once after a start, when the broker named no L at all and has stored something since.
+    /// Returns a partition whose producer should be reopened to test whether the broker deduplicates.
+    ///
+    /// This is needed once per session, if the broker returned no usable L and has stored events since.
     pub fn wants_probe(&self) -> Option<usize> {
         if self.memory != Memory::Testable || self.outstanding_events > 0 {
             return None;
@@ -355,7 +345,7 @@ impl Resume {
         self.stored.iter().position(|s| *s > 0)
     }
 
-    /// Takes one input; appends what to do.
+    /// Handles one input and appends the resulting effects to `effects`.
     pub fn handle(&mut self, input: Input<'_>, effects: &mut Vec<Effect>) {
         match input {
             Input::Opened { last, last_durable } => self.opened(last, last_durable, effects),
@@ -366,7 +356,7 @@ impl Resume {
             Input::Aside { seq } => self.aside(seq, effects),
             Input::Probed { partition, last } => {
                 let remembered = last.unwrap_or(0) >= self.stored[partition];
-                // Asked once: an answer in either sense holds until the next connection.
+                // Probe only once: either result holds until the next connection.
                 self.memory = Memory::Known;
                 self.partitions[partition].last = last.unwrap_or(0);
                 effects.push(if remembered { Effect::Remembered } else { Effect::NotRemembered });
@@ -390,21 +380,21 @@ impl Resume {
             refused.overtaken.get_or_insert(last >= refused.lowest);
         }
         self.partitions = last.iter().map(|l| Partition { last: l.unwrap_or(0), ..Partition::default() }).collect();
-        // Deduplication that is off names no L, ever. What was stored before must be covered by L.
+        // With deduplication off, the broker never returns an L. With it on, L covers everything stored earlier.
         let forgot = last.iter().zip(&self.stored).any(|(l, stored)| l.unwrap_or(0) < *stored);
         let names_one = last.iter().any(Option::is_some);
         self.memory = if names_one && !forgot { Memory::Known } else { Memory::Unknown };
         if self.memory == Memory::Known {
             effects.push(Effect::Remembered);
         } else {
-            // A producer that was away for too long is forgotten although deduplication is on: only what
-            // is stored from now on proves anything.
+            // The broker also forgets long-inactive producers when deduplication is on, so only events stored from now
+            // on are evidence.
             self.stored.fill(0);
         }
     }
 
     fn event(&mut self, seq: Seq, partition: usize, bytes: usize, effects: &mut Vec<Effect>) {
-        assert!(seq > self.taken, "the outbox gives sequences in order");
+        assert!(seq > self.taken, "the outbox must return sequence numbers in increasing order");
         self.taken = seq;
         #[cfg(test)]
         if self.bug == Some(tests::Bug::TrustLast) && seq <= self.partitions[partition].last {
@@ -418,8 +408,9 @@ impl Resume {
         #[cfg(test)]
         let alone = alone && self.bug != Some(tests::Bug::Straddle);
         if alone {
-            // Sequences increase: nothing beyond L can have been gathered yet; and a suspect waits until all is quiet.
-            assert_eq!(p.open.events, 0, "a batch was begun before L was passed");
+            // The open batch is empty: events up to L come first, and a suspect event waits until its partition is
+            // idle.
+            assert_eq!(p.open.events, 0, "a batch was started before the broker's last sequence number was passed");
             p.in_flight.push_back(Unit { lowest: seq, highest: seq, events: 1, bytes, size: 0, suspect });
             p.on_trial = suspect;
             effects.push(Effect::Alone { partition, seq, suspect });
@@ -472,7 +463,7 @@ impl Resume {
             self.proven = self.proven.max(unit.size);
         }
         if !duplicate && unit.bytes >= self.too_large {
-            // Somebody has raised the limit.
+            // The topic's size limit must have been raised.
             (self.too_large, self.batch_bytes_max) = (usize::MAX, usize::MAX);
         }
         self.stored[partition] = self.stored[partition].max(unit.highest);
@@ -525,7 +516,7 @@ impl Resume {
         match self.partitions.iter().position(waits) {
             Some(partition) => self.answered(partition),
             None => {
-                assert!(seq > self.taken, "an event is set aside when it is the next, or alone in flight");
+                assert!(seq > self.taken, "a dead-lettered event must be the next one, or the only one in flight");
                 self.taken = seq;
             }
         }

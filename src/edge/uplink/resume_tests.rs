@@ -1,8 +1,9 @@
-//! The resume rule against a model of the broker. The model knows what was verified on a 4.0.7 broker: only the
-//! lowest id of a batch is compared, with the highest pushed; what fails the comparison is dropped and
-//! acknowledged when stored, and refused when its write is still open; a failed write takes all later ones
-//! with it and sets "pushed" back; L is the highest pushed; a message beyond the topic's limit is refused before anything is
-//! compared.
+//! Tests the resume rule against a broker model.
+//!
+//! The model follows behavior verified on a Pulsar 4.0.7 broker. Only the lowest ID of a batch is compared with the
+//! highest pushed ID. A duplicate is dropped and acknowledged if the original is stored, and rejected if its write is
+//! still pending. A failed write also fails all later ones and resets the highest pushed ID. L is the highest pushed
+//! ID. A message over the topic's size limit is rejected before any comparison.
 
 use std::collections::BTreeSet;
 
@@ -11,50 +12,50 @@ use proptest::test_runner::{Config, TestError, TestRunner};
 
 use super::*;
 
-/// Deliberate mistakes; the test below must find each of them.
+/// Injected bugs, each of which the tests must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// Batches from F on, and a dropped batch counts as stored.
+    /// Batching starts at F, and a dropped batch counts as stored.
     Straddle,
-    /// What lies at or below L counts as stored.
+    /// Every event at or below L counts as stored.
     TrustLast,
     /// The cursor moves when the event is sent.
     ConfirmBeforeReceipt,
-    /// After a disruption the lane goes on where it was.
+    /// After a disruption, the lane continues without resending.
     NoResend,
-    /// A refused event that was overtaken counts as stored once the broker takes it for a duplicate.
+    /// A rejected event that was overtaken counts as stored once the broker treats it as a duplicate.
     ForgetRefusal,
-    /// More is sent behind a message that may be refused for its size.
+    /// More messages are sent after one that may be rejected for its size.
     NoTrial,
 }
 
 const PARTITIONS: usize = 3;
 const LIMITS: Limits = Limits { batch_events: 4, batch_bytes: 60, window: 200 };
 
-/// Size of a message per byte of its events here: ordinary ones have up to 4.
+/// Scale factor from event bytes to message size. Ordinary events have up to 4 bytes.
 const SIZE: usize = 1000;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Events are accepted: their partition, their size, and how many sequences are given up before each.
+    /// Accepts events, each with its partition, size, and the number of sequence numbers skipped before it.
     Accept(Vec<(usize, usize, u64)>),
     Send,
     Receive(usize),
     Persist(usize),
-    /// All open writes of one partition fail.
+    /// All pending writes of one partition fail.
     FailWrites(usize),
-    /// The broker refuses what comes next (a limit, a checksum) and goes on with what follows.
+    /// The broker rejects the next message (limit or checksum) and continues with the following ones.
     Refuse(usize),
     Deliver(usize),
     Cut,
     Connect,
-    /// Kill -9 of the broker: this many open writes per partition had reached the disk.
+    /// `kill -9` of the broker, after this many pending writes per partition reached the disk.
     KillBroker(usize),
-    /// Kill -9 of the edge: its cursor is as old as the last `Sync`.
+    /// `kill -9` of the gateway, which resets its cursor to the last `Sync`.
     KillEdge,
     /// The cursor reaches the disk.
     Sync,
-    /// The broker forgets the producer after it was away for long.
+    /// The broker drops the producer's state after a long absence.
     Forget,
 }
 
@@ -81,7 +82,7 @@ struct Sent {
     lowest: Seq,
     events: Vec<Seq>,
     bytes: usize,
-    /// A receipt goes to the connection it was sent on, or nowhere.
+    /// The connection that the message was sent on; its receipt goes there or is lost.
     connection: u64,
 }
 
@@ -93,7 +94,7 @@ enum Answer {
 }
 
 struct Topic {
-    /// Bytes of the largest message that it takes.
+    /// Maximum message size in bytes.
     limit: usize,
     pushed: Seq,
     persisted: Seq,
@@ -187,7 +188,7 @@ impl World {
         Self::limited(usize::MAX, bug)
     }
 
-    /// A world in which topics take messages of so many bytes.
+    /// Creates a world whose topics accept messages of up to `limit` bytes.
     fn limited(limit: usize, bug: Option<Bug>) -> Self {
         let mut core = Resume::new(0, LIMITS);
         core.bug = bug;
@@ -220,7 +221,7 @@ impl World {
             Step::Persist(p) => self.topics[p].persist(),
             Step::Refuse(p) => {
                 self.topics[p].refuse();
-                // What was sent behind it gets to the broker before the edge hears of it.
+                // Later messages reach the broker before the gateway sees the rejection.
                 (0..3).for_each(|_| self.topics[p].receive());
                 while !self.topics[p].to_edge.is_empty() {
                     self.deliver(p)?;
@@ -262,7 +263,7 @@ impl World {
         Ok(())
     }
 
-    /// The ledger has the letters: the outbox passes over them.
+    /// Advances the cursor past dead letters, as the outbox does for entries in the loss log.
     fn pass_letters(&mut self) {
         while let Some(next) = self.events.iter().map(|e| e.0).find(|seq| *seq > self.cursor)
             && self.letters.contains(&next)
@@ -403,13 +404,13 @@ impl World {
         self.events.iter().filter(|(seq, p, _)| *seq <= through && !stored(*seq, *p)).map(|e| e.0).collect()
     }
 
-    /// What is left to be sent: the outbox passes over letters, also behind the last confirmation.
+    /// Returns the events still to be sent. The outbox skips dead letters, even after the last confirmed event.
     fn waiting(&self) -> Vec<Seq> {
         let beyond = self.events.iter().map(|e| e.0).filter(|seq| *seq > self.cursor);
         beyond.filter(|seq| !self.letters.contains(seq)).collect()
     }
 
-    /// All is well from now on: everything arrives within a bound, once and in order.
+    /// Runs without faults and checks that every event arrives once, in order, and within a bounded number of steps.
     fn settle(&mut self) -> Result<(), TestCaseError> {
         for _ in 0..50 + 4 * self.events.len() {
             if self.waiting().is_empty() {
@@ -445,7 +446,7 @@ fn run(steps: Vec<Step>, bug: Option<Bug>) -> Result<(), TestCaseError> {
     world.settle()
 }
 
-/// Ordinary events are always taken. Whatever happens, the others are dead letters in the end, and only these.
+/// Checks that ordinary events are always stored, and that exactly the oversized ones become dead letters.
 fn run_limited(steps: Vec<Step>, limit: usize, bug: Option<Bug>) -> Result<(), TestCaseError> {
     let mut world = World::limited(limit, bug);
     for step in steps {
@@ -492,16 +493,18 @@ proptest! {
         run(steps, None)?;
     }
 
-    /// As long as the limit stays, wherever the connection, the broker or the edge dies.
+    /// Holds for any connection, broker or gateway failure, as long as the size limit is constant.
     #[test]
     fn what_is_too_large_is_set_aside_and_the_rest_arrives_once_and_in_order(steps in steps(), limit in limit()) {
         run_limited(steps, limit, None)?;
     }
 
-    /// Refusals that nobody could expect, such as by a limit that is lowered while messages are under way, overtaken by later
-    /// ones: what cannot be stored any more is kept. [`World::apply`] compares every confirmation with what is stored.
-    /// Only where the refusal reaches the edge: one that is lost with its connection, or with the edge's memory, cannot be told
-    /// from a duplicate if the limit is raised again before the event is sent again.
+    /// Covers unexpected rejections that later messages overtake, such as when a limit is lowered with messages in
+    /// flight. Events that can no longer be stored are kept. [`World::apply`] checks every confirmation against the
+    /// stored events.
+    ///
+    /// This holds only if the rejection reaches the gateway. One that is lost with the connection or the gateway's
+    /// memory looks like a duplicate if the limit is raised before the event is resent.
     #[test]
     fn what_was_refused_is_never_confirmed_as_a_duplicate(steps in steps(), refusals in refusals()) {
         run_with_refusals(steps, refusals, None)?;
@@ -532,7 +535,7 @@ fn each_planted_bug_is_found() {
     assert!(matches!(outcome, Err(TestError::Fail(..))), "what was sent behind a refused message was not found");
 }
 
-/// What one input leads to.
+/// Returns the effects of one input.
 fn after(core: &mut Resume, input: Input<'_>) -> Vec<Effect> {
     let mut effects = Vec::new();
     core.handle(input, &mut effects);

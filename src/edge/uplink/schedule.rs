@@ -1,67 +1,71 @@
-//! Who goes first, and how much may be under way: live events before a backlog, which keeps a share of the link. [pure]
+//! Divides the uplink between lanes and limits the bytes in flight. Live events go first, and backlogs keep a minimum
+//! share. [pure]
 //!
-//! Nobody tells a gateway what its link carries. What is sent beyond that waits somewhere on the way, in a modem perhaps, in front
-//! of all that comes later. So the lanes together have no more under way than arrives within about [`QUEUE_MAX`], as the receipts
-//! show, and divide that:
+//! The gateway does not know the capacity of its link. Excess data queues up along the path, for example in a modem,
+//! and delays everything behind it. The lanes together therefore keep only as much in flight as the link carries in
+//! about [`QUEUE_MAX`], measured from receipts. This window is divided as follows:
 //!
-//! 1. lanes with live events, by `priority`: the first takes what it needs, then the next; equal ones by `weight`;
-//! 2. lanes whose events are late have what is left, and `backlog_share` at least, by `weight`.
+//! 1. Lanes with live events go first, in order of `priority`, and each takes what it needs. Lanes of equal priority
+//!    share by `weight`.
+//! 2. Lanes with late events share the remainder by `weight`, and get at least `backlog_share`.
 //!
-//! A live lane that gets nothing is late soon, and has its part of that share then. Within a lane nothing overtakes: the broker takes
-//! every sequence below the highest for a duplicate, and the events of a device keep their order.
+//! A starved live lane soon becomes late and then gets part of that share. Events never overtake each other within a
+//! lane: the broker treats lower sequence numbers as duplicates, and each device's events must stay in order.
 //!
-//! `max_rate` is divided by the same rule: what was sent counts for as long as a link of that rate would have needed for it.
+//! `max_rate` is divided by the same rule. Sent bytes count against a lane for as long as a link of that rate would
+//! need to carry them.
 
 use std::time::{Duration, Instant};
 
-/// What lies in a queue on the way should be through within this.
+/// Target for the maximum queuing delay along the network path.
 const QUEUE_MAX: Duration = Duration::from_millis(400);
 
-/// Bytes under way at the beginning, as much as TCP begins with: both double with every round trip.
+/// Initial window in bytes, about the same as TCP's. Both double with every round trip.
 const WINDOW_FIRST: usize = 16 << 10;
 
-/// Bytes under way at least: some events, so that there is something to learn from.
+/// Minimum window in bytes. A few events must stay in flight, so that receipts keep measuring the link.
 const WINDOW_MIN: usize = 4 << 10;
 
-/// So many batches fill the window.
+/// Number of batches per window, which determines the maximum batch size.
 const BATCHES: usize = 4;
 
-/// For how long the answer to a ping says how the link is.
+/// Time for which a ping's round trip remains a valid measurement of the link.
 const PONG_COUNTS: Duration = Duration::from_secs(1);
 
-/// What is configured for a lane.
+/// A lane's configured share of the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Terms {
-    /// 1 goes first.
+    /// Priority of the lane. Lower numbers go first, starting at 1.
     pub priority: u32,
-    /// Its part beside equal ones.
+    /// Relative share among lanes of the same rank.
     pub weight: u32,
-    /// Most bytes a second.
+    /// Rate limit of the lane, in bytes per second.
     pub rate: Option<u64>,
 }
 
-/// How a lane stands.
+/// Current load of a lane, as reported to the scheduler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stand {
-    /// Bytes of events that were taken and are not confirmed.
+    /// Bytes of events that are batched or sent, and not yet confirmed.
     pub under_way: usize,
-    /// Its next events are from a backlog.
+    /// Whether the lane's next events are part of a backlog.
     pub late: bool,
-    /// Bytes on the wire since the beginning of time, and those that are about to be.
+    /// Total bytes that the lane has put on the wire, including those about to be written.
     pub spent: u64,
 }
 
-/// What a lane may do until it asks again.
+/// Limits on what a lane may send until it requests the next grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Turn {
-    /// Bytes that it may have under way. One event always may be.
+    /// Maximum bytes in flight. A single event is always allowed.
     pub window: usize,
-    /// Bytes of a batch at most: one that fills the window would leave the link idle while it is confirmed.
+    /// Maximum bytes per batch. A batch that filled the whole window would leave the link idle until its receipt
+    /// arrived.
     pub batch: usize,
-    /// Bytes that it may send now.
+    /// Wire bytes that the lane may send now.
     pub bytes: usize,
-    /// Bytes of events that it may take now, as they are: nobody knows before how well they compress, and what is sent beyond the
-    /// limit of a day is not made up for by sending less later.
+    /// Uncompressed event bytes that the lane may encode now. Data limits assume no compression, because overshooting a
+    /// daily limit cannot be corrected later.
     pub events: usize,
 }
 
@@ -69,36 +73,36 @@ pub struct Turn {
 struct Lane {
     terms: Terms,
     stand: Stand,
-    /// Bytes that a link of the configured rate would still have to carry …
+    /// Leaky bucket level for `uplink.max_rate`: this lane's bytes that a link of that rate would still be carrying.
     on_link: f64,
-    /// … and one of the lane's own rate.
+    /// Leaky bucket level for the lane's own `max_rate`.
     on_lane: f64,
-    /// When a ping was answered, and how long that took.
+    /// Arrival time and round-trip time of the last pong.
     pong: Option<(Instant, Duration)>,
 }
 
 impl Lane {
-    /// Lower ranks go first.
+    /// Returns the lane's sort key: live lanes by priority, then all late lanes. Lower keys go first.
     fn rank(&self) -> (bool, u32) {
         (self.stand.late, if self.stand.late { 0 } else { self.terms.priority })
     }
 }
 
-/// All lanes.
+/// Link scheduler for all lanes.
 #[derive(Debug)]
 pub struct Schedule {
-    /// Part of the link that is the backlog's.
+    /// Minimum fraction of the link that is reserved for backlogs.
     backlog_share: f64,
-    /// Most bytes a second.
+    /// Rate limit of the whole link, in bytes per second.
     rate: Option<u64>,
     lanes: Vec<Lane>,
-    /// Bytes that all lanes together may have under way.
+    /// Maximum bytes in flight for all lanes together.
     window: usize,
-    /// Time from sending to the answer when nothing is in the way.
+    /// Base round-trip time, without any queuing delay.
     base: Duration,
-    /// The window was made smaller; before this moment nothing shows what that did.
+    /// Earliest time at which the last window reduction shows in measurements, or `None` if there was no reduction yet.
     settled: Option<Instant>,
-    /// As of when `on_link` and `on_lane` are.
+    /// Time at which the leaky buckets were last drained.
     leaked: Option<Instant>,
 }
 
@@ -117,38 +121,38 @@ impl Default for Schedule {
 }
 
 impl Schedule {
-    /// From here on a backlog has `backlog_percent` of the link at least, and all lanes together send at most `rate` bytes a second.
+    /// Sets the minimum share for backlogs in percent, and the link's rate limit in bytes per second.
     pub fn set(&mut self, backlog_percent: u32, rate: Option<u64>) {
         (self.backlog_share, self.rate) = (f64::from(backlog_percent) / 100.0, rate);
     }
 
-    /// One more lane; its number.
+    /// Adds a lane and returns its index.
     pub fn add(&mut self, terms: Terms) -> usize {
         self.lanes.push(Lane { terms, stand: Stand::default(), on_link: 0.0, on_lane: 0.0, pong: None });
         self.lanes.len() - 1
     }
 
-    /// From here on a lane has these terms.
     pub fn set_terms(&mut self, lane: usize, terms: Terms) {
         self.lanes[lane].terms = terms;
     }
 
-    /// A lane has no connection any more. When nobody has anything under way, the next connection may be over another link.
+    /// Records that a lane lost its connection. If no lane has data in flight, resets the measurements, because the
+    /// next connection may use another link.
     pub fn lost(&mut self, lane: usize) {
         self.lanes[lane].stand.under_way = 0;
         self.lanes[lane].pong = None;
         if self.under_way() == 0 {
             (self.window, self.base, self.settled) = (WINDOW_FIRST, Duration::MAX, None);
-            // What was measured on the link before says nothing of this one.
+            // Pongs from the previous link do not apply to the next one.
             self.lanes.iter_mut().for_each(|lane| lane.pong = None);
         }
     }
 
-    /// A lane says how it stands and is told what it may do.
+    /// Updates the load of a lane and returns what it may send next.
     pub fn turn(&mut self, lane: usize, stand: Stand, now: Instant) -> Turn {
         self.leak(now);
         let of = &mut self.lanes[lane];
-        // Less than before: what was about to be sent went with its connection.
+        // The difference is negative if pending bytes were discarded with their connection.
         let spent = stand.spent as f64 - of.stand.spent as f64;
         of.stand = stand;
         of.on_link = if self.rate.is_some() { (of.on_link + spent).max(0.0) } else { 0.0 };
@@ -164,7 +168,7 @@ impl Schedule {
         }
     }
 
-    /// The part of `window` that is for lane `me` while each has `taken` so much of it.
+    /// Returns the share of `window` for lane `me`, given the amount that each lane currently uses (`taken`).
     fn part(&self, me: usize, window: f64, taken: impl Fn(&Lane) -> f64) -> f64 {
         let mine = &self.lanes[me];
         let others = || self.lanes.iter().enumerate().filter(|(i, l)| *i != me && taken(l) >= 1.0).map(|(_, l)| l);
@@ -183,8 +187,10 @@ impl Schedule {
         self.lanes.iter().map(|l| l.stand.under_way).sum()
     }
 
-    /// Time has passed, in which links of the configured rates would have carried something: of a backlog its share. A backlog asks
-    /// for more less often than live events come, and would have less if all were carried alike.
+    /// Drains the leaky buckets for the elapsed time, giving backlogs their configured share.
+    ///
+    /// A backlog requests grants less often than live lanes do, and would get less than its share if all drained
+    /// equally.
     fn leak(&mut self, now: Instant) {
         let seconds = self.leaked.map_or(0.0, |then| now.saturating_duration_since(then).as_secs_f64());
         self.leaked = Some(now);
@@ -200,26 +206,28 @@ impl Schedule {
         }
     }
 
-    /// The broker has answered a ping of this lane after the time `took`.
+    /// Records the round-trip time of a ping on this lane's connection.
     pub fn pong(&mut self, lane: usize, took: Duration, now: Instant) {
         self.base = self.base.min(took);
         self.lanes[lane].pong = Some((now, took));
     }
 
-    /// Pulsar has confirmed `bytes` of this lane the time `took` after they were sent. `true`: that was long, and a ping would
-    /// tell why.
+    /// Adjusts the window after Pulsar confirmed `bytes` with a latency of `took`.
+    ///
+    /// Returns `true` if the receipt was slow, in which case a ping would show whether the link or the broker is the
+    /// cause.
     pub fn receipt(&mut self, lane: usize, bytes: usize, took: Duration, now: Instant) -> bool {
         self.base = self.base.min(took);
-        // A broker that is slow to store answers pings at once: then the link is not what takes the time.
+        // A broker with slow storage still answers pings quickly, which shows that the link is not the bottleneck.
         let pong = self.lanes[lane].pong.filter(|(at, _)| now.saturating_duration_since(*at) < PONG_COUNTS);
         let on_link = pong.map_or(took, |(_, pong)| pong.min(took));
-        // An answer may have been faster than anything since the link was new.
+        // Saturate, because a pong may have been faster than the current base round-trip time.
         let queue = on_link.saturating_sub(self.base);
         if queue < QUEUE_MAX / 2 {
-            // What is not used says nothing.
+            // Grow the window only if at least half of it is in use.
             if 2 * self.under_way() >= self.window {
-                // Doubled with every round trip, until it was too much once: from then on slower, not to miss the right size. On a long
-                // way less, for what is too much shows a round trip later, and is a queue of that length.
+                // Double per round trip until the first reduction, then grow slowly to avoid overshooting. Grow less on
+                // high-latency links, where an overshoot shows one round trip later and causes a queue of that length.
                 self.window += match self.settled {
                     Some(_) => bytes / 4,
                     None if self.base > QUEUE_MAX => bytes - bytes / 4,
@@ -231,7 +239,7 @@ impl Schedule {
                 let smaller = self.window as f64 * QUEUE_MAX.as_secs_f64() / queue.as_secs_f64();
                 self.window = WINDOW_MIN.max(smaller as usize);
             } else {
-                // Next to nothing is under way: the link itself takes so long now.
+                // The window is already minimal, so the link's own latency must have increased.
                 self.base = on_link;
             }
             self.settled = Some(now + took);
@@ -240,12 +248,13 @@ impl Schedule {
     }
 }
 
-/// Bytes that may go at once on a link of `rate`.
+/// Returns the burst size in bytes for a limit of `rate` bytes per second.
 fn burst(rate: u64) -> f64 {
     (rate as f64 * QUEUE_MAX.as_secs_f64()).max(WINDOW_MIN as f64)
 }
 
-/// What is left of `part`, once that is worth a batch; one event always has room, or a small part would never be enough.
+/// Returns the unused bytes of `part`, or 0 if they are too few for a batch. An idle lane may always send one event, so
+/// that a small share cannot starve it.
 fn room(part: f64, taken: f64) -> usize {
     match part - taken {
         _ if taken < 1.0 => 1.max(part as usize),

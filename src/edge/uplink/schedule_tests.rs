@@ -1,4 +1,4 @@
-//! The schedule on a model of a link that nobody describes to it: one queue for all, without an end.
+//! Tests the scheduler on a simulated link of unknown capacity, with one unbounded queue shared by all lanes.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -7,10 +7,10 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Bytes of an event on the way.
+/// Size of an event on the wire, in bytes.
 const EVENT: usize = 450;
 
-/// What `uplink.window` and `uplink.batch_bytes` allow by default.
+/// The defaults of `uplink.window` and `uplink.batch_bytes`.
 const WINDOW: usize = 4 << 20;
 const BATCH: usize = 128 << 10;
 
@@ -24,7 +24,7 @@ enum Happens {
     Tick { lane: usize },
 }
 
-/// A lane's events: a backlog without end, or one event every so many µs.
+/// A lane's load: an endless backlog, or one event every `every_us` µs.
 #[derive(Clone, Copy, Debug)]
 enum Demand {
     Backlog,
@@ -33,13 +33,13 @@ enum Demand {
 
 struct Sender {
     demand: Demand,
-    /// When each event that waits was accepted.
+    /// Acceptance time of each waiting event.
     waits: VecDeque<u64>,
     under_way: usize,
     spent: u64,
-    /// A ping is wanted, and is sent behind the next events; one is under way.
+    /// Whether a ping is due after the next events, and whether one is in flight.
     ping: (bool, bool),
-    /// Of each event: when it was stored, and how long after it was accepted.
+    /// For each event, the time it was stored and its latency since acceptance.
     stored: Vec<(u64, u64)>,
 }
 
@@ -47,11 +47,11 @@ struct World {
     schedule: Schedule,
     start: Instant,
     now_us: u64,
-    /// Bytes a second.
+    /// Link bandwidth in bytes per second.
     link: u64,
     link_free_us: u64,
     way_us: u64,
-    /// What the broker needs to store something.
+    /// The broker's write latency.
     store_us: u64,
     lanes: Vec<Sender>,
     next: BinaryHeap<Reverse<(u64, Happens)>>,
@@ -123,7 +123,7 @@ impl World {
         self.now_us = end;
     }
 
-    /// When the answer to `bytes` that are sent now is back, not counting the broker's work.
+    /// Sends `bytes` and returns when the response arrives, excluding the broker's processing time.
     fn carry(&mut self, bytes: usize) -> u64 {
         self.link_free_us = self.link_free_us.max(self.now_us) + bytes as u64 * 1_000_000 / self.link;
         self.link_free_us + self.way_us
@@ -172,14 +172,14 @@ impl World {
         }
     }
 
-    /// Bytes a second of a lane that were stored from second `from` on.
+    /// Returns a lane's stored bytes per second, starting at second `from`.
     fn rate(&self, lane: usize, from: u64) -> f64 {
         let (from, to) = (from * 1_000_000, self.now_us);
         let events = self.lanes[lane].stored.iter().filter(|(at, _)| (from..to).contains(at)).count();
         (events * EVENT) as f64 * 1e6 / (to - from) as f64
     }
 
-    /// In seconds: what 99 of 100 of a lane's events that were stored from second `from` on did not exceed.
+    /// Returns the p99 latency in seconds of a lane's events stored from second `from` on.
     fn p99(&self, lane: usize, from: u64) -> f64 {
         let from = from * 1_000_000;
         let mut took: Vec<u64> = self.lanes[lane].stored.iter().filter(|s| s.0 >= from).map(|s| s.1).collect();
@@ -201,17 +201,17 @@ impl PopBefore for BinaryHeap<Reverse<(u64, Happens)>> {
 const ALARMS: (u32, Demand) = (1, Demand::Live { every_us: 200_000 });
 const BACKLOG: (u32, Demand) = (5, Demand::Backlog);
 
-/// An event every so many µs, so that they need `part` of the link.
+/// Returns a live load that uses the fraction `part` of the link.
 fn flood(link: u64, part: f64) -> Demand {
     Demand::Live { every_us: (EVENT as f64 * 1e6 / (link as f64 * part)) as u64 }
 }
 
-/// From 128 kbit/s to 40 Mbit/s, from next door to a satellite.
+/// Checks live event latency on links from 128 kbit/s to 40 Mbit/s, with delays from LAN to satellite.
 fn live_events_pass(link: u64, way_ms: u64) -> Result<(), TestCaseError> {
     let mut world = World::new(link, way_ms, &[ALARMS, BACKLOG]);
     world.run(40);
     let p99 = world.p99(0, 5);
-    // What is sent first is a queue of its own where the link is very slow.
+    // On a very slow link, the initial window is itself a queue.
     let first = WINDOW_FIRST as f64 / link as f64;
     prop_assert!(p99 < 1.2 + first + way_ms as f64 / 1e3, "p99 {p99} s");
     let used = (world.rate(0, 20) + world.rate(1, 20)) / link as f64;
@@ -219,7 +219,7 @@ fn live_events_pass(link: u64, way_ms: u64) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Found by chance: a window that has grown too much is a queue as long as the way.
+/// Regression found by random testing: an oversized window builds a queue as long as the path delay.
 #[test]
 fn live_events_pass_on_a_long_way() {
     for (link, way_ms) in [(311_683, 688), (311_683, 699), (600_000, 699), (4_900_000, 699), (100_000, 690)] {
@@ -240,7 +240,7 @@ proptest! {
         link in 30_000u64..1_000_000, way_ms in 1u64..300, part in 1.0f64..3.0
     ) {
         let mut world = World::new(link, way_ms, &[(1, flood(link, part)), BACKLOG]);
-        // Later on the live events are late themselves, and have to share.
+        // Stop early: later, the live events fall behind too and must share the link.
         world.run(9);
         let (live, backlog) = (world.rate(0, 4) / link as f64, world.rate(1, 4) / link as f64);
         prop_assert!(backlog > 0.25, "the backlog has {backlog} of the link");
@@ -310,7 +310,7 @@ enum Said {
 }
 
 proptest! {
-    /// Lanes come and go, and answers are slower or faster than those before: nothing of it may end the process.
+    /// No combination of lane changes and varying response times may cause a panic.
     #[test]
     fn whatever_is_said_in_whatever_order_there_is_a_turn(
         said in prop::collection::vec((0..3usize, 0..2_000u64, prop_oneof![
@@ -345,7 +345,7 @@ proptest! {
     }
 }
 
-/// An answer that counts still, and is faster than everything the link is judged by now.
+/// Covers a response that is still valid but faster than every sample in the current link estimate.
 #[test]
 fn a_fast_answer_from_before_does_no_harm() {
     let (ms, start) = (Duration::from_millis, Instant::now());

@@ -1,11 +1,12 @@
-//! Numbers and times as text without an allocation: every event carries some. [pure]
+//! Formats the numbers and timestamps in event properties without allocating. [pure]
 
 use tidegate_common::event::Timestamp;
 
-/// Longest text: `-2262-04-11T23:47:16.854775807Z` has 30 bytes, a u64 has 20.
+/// Buffer size in bytes. The longest timestamp, such as `2262-04-11T23:47:16.854775807Z`, has 30 bytes, and a `u64` has
+/// 20 digits.
 const LENGTH_MAX: usize = 32;
 
-/// A short ASCII text on the stack.
+/// A short ASCII string stored on the stack.
 #[derive(Clone, Copy)]
 pub struct Short {
     bytes: [u8; LENGTH_MAX],
@@ -17,7 +18,6 @@ impl Short {
         Self { bytes: [0; LENGTH_MAX], len: 0 }
     }
 
-    /// The text.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
@@ -27,24 +27,24 @@ impl Short {
         self.len += 1;
     }
 
-    /// Appends `value` with leading zeros to `width`.
+    /// Appends `value` in decimal, padded with leading zeros to `width` digits.
     fn digits(&mut self, mut value: u64, width: usize) {
         for i in (self.len..self.len + width).rev() {
-            self.bytes[i] = b'0' + (value % 10) as u8; // a digit
+            self.bytes[i] = b'0' + (value % 10) as u8;
             value /= 10;
         }
         self.len += width;
     }
 }
 
-/// `value` in decimal.
+/// Formats `value` as a decimal number.
 pub fn decimal(value: u64) -> Short {
     let mut text = Short::new();
     text.digits(value, value.checked_ilog10().unwrap_or(0) as usize + 1);
     text
 }
 
-/// `time` in RFC 3339, as its `Display` writes it (a test compares them).
+/// Formats `time` as RFC 3339, exactly like its `Display` implementation. A test compares the two.
 pub fn rfc3339(time: Timestamp) -> Short {
     let ns = time.unix_ns();
     let (seconds, fraction) = (ns.div_euclid(1_000_000_000), ns.rem_euclid(1_000_000_000).unsigned_abs());
@@ -70,8 +70,9 @@ pub fn rfc3339(time: Timestamp) -> Short {
     text
 }
 
-/// Year, month and day of the proleptic Gregorian calendar, from days since 1970-01-01.
-/// Years begin in March here, so that the leap day is the last of its year.
+/// Converts days since 1970-01-01 to year, month and day in the proleptic Gregorian calendar.
+///
+/// The calculation starts years in March, so that the leap day is the last day of a year.
 fn civil(days: i64) -> (u64, u64, u64) {
     let days = (days + 719_468).unsigned_abs(); // since 0000-03-01; never negative for a Timestamp
     let (era, day_of_era) = (days / 146_097, days % 146_097);

@@ -1,4 +1,6 @@
-//! When the token ends that Pulsar is shown: from then on it refuses this gateway, and no pushed configuration gets there to mend that.
+//! Exports the expiry time of the Pulsar token as a metric.
+//!
+//! Once the token has expired, Pulsar rejects the gateway, and no pushed configuration can reach it to fix that.
 
 use std::time::Duration;
 
@@ -7,13 +9,14 @@ use tokio_util::sync::CancellationToken;
 
 use tidegate_pulsar::credentials::{self, Credentials};
 
-/// How often it is read: whoever renews it looks whether the alert ends.
+/// Interval between reads of the token. It is short so that the alert clears soon after an operator renews the token.
 const READ_EVERY: Duration = Duration::from_secs(60);
 
-/// Shows it until `stop`, in seconds since 1970, also once another one is in its place; 0: there is none, or it does not say.
+/// Keeps `end` set to the token's expiry in Unix seconds until `stop`, following token rotation. The value is 0 if
+/// there is no token or no expiry.
 pub async fn watch(credentials: Credentials, end: Gauge, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        // What cannot be read is told by the links.
+        // Read errors are ignored here, because the lanes report them when they connect.
         let token = credentials.token().await.ok().flatten();
         end.set(token.as_ref().and_then(credentials::end_s).unwrap_or(0));
         stop.run_until_cancelled(tokio::time::sleep(READ_EVERY)).await;

@@ -1,4 +1,4 @@
-//! The schedule and the budgets as the lanes share them, and what of them outlives the process.
+//! Shares the link scheduler and the data budgets between lanes, and persists the data usage across restarts.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -17,19 +17,20 @@ use tidegate_common::sys::files;
 use tidegate_config::{EdgeConfig, edge};
 use tidegate_pulsar::wire::Traffic;
 
-/// In `node.data_dir`: what was sent on this day and in this month.
+/// Name of the file in `node.data_dir` that stores the data usage of the current day and month.
 const FILE: &str = "link-usage.json";
 
-/// How often it is looked whether that has to be written.
+/// Interval between checks for unsaved data usage.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// It is written after this time when it has changed …
+/// Maximum time for which changed data usage stays unsaved.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 
-/// … and as soon as it has changed by this part of the smallest limit: a process that is killed forgets no more.
+/// Usage is also saved once it grows by the smallest limit divided by this number. That bounds the usage that a killed
+/// process forgets.
 const SAVE_PART: u64 = 200;
 
-/// All lanes. Cheap to clone.
+/// Link scheduler and data budgets, shared by all lanes. Cheap to clone.
 #[derive(Clone)]
 pub struct Turns {
     state: Arc<Mutex<State>>,
@@ -40,10 +41,10 @@ pub struct Turns {
 struct State {
     schedule: Schedule,
     link: Budget,
-    /// By their numbers in the schedule.
+    /// Per-lane state, indexed like the lanes in `schedule`.
     lanes: Vec<Lane>,
     file: Option<PathBuf>,
-    /// What the file said of lanes that are not open yet.
+    /// Saved usage of lanes that have not been opened yet.
     remembered: BTreeMap<String, Used>,
     unsaved: u64,
 }
@@ -51,10 +52,10 @@ struct State {
 struct Lane {
     name: String,
     budget: Budget,
-    /// The link's limits of bytes and hours do not hold it back.
+    /// Whether the lane has priority 1, which exempts it from the uplink's data limits and quiet hours.
     is_first: bool,
     traffic: Traffic,
-    /// So much of it is in the budgets.
+    /// Bytes of `traffic` that have already been charged to the budgets.
     counted: u64,
 }
 
@@ -64,22 +65,22 @@ struct Usage {
     lanes: BTreeMap<String, Used>,
 }
 
-/// One lane's place among them. Cheap to clone.
+/// One lane's handle on the [`SharedSchedule`]. Cheap to clone.
 #[derive(Clone)]
 pub struct Place {
     turns: Turns,
     lane: usize,
-    /// What its connections carry.
+    /// Counts the bytes on this lane's connections.
     pub traffic: Traffic,
 }
 
 impl Turns {
-    /// Without lanes and limits.
     pub fn new(clock: Clock) -> Self {
         Self { state: Arc::default(), clock }
     }
 
-    /// From here on the limits of `config` hold. `true`: they are of a kind that [`Turns::keep`] has to remember.
+    /// Applies the limits in `config`. Returns `true` if data limits are set, so that [`SharedSchedule::persist_usage`]
+    /// must run.
     pub fn set(&self, config: &EdgeConfig) -> bool {
         let (mut state, uplink) = (self.state(), &config.uplink);
         if state.file.is_none() {
@@ -90,7 +91,7 @@ impl Turns {
         for lane in &config.lanes {
             state.lane(&lane.name);
         }
-        // Lanes that were taken out of the configuration may have events to deliver: no limit holds for them any more.
+        // Lanes removed from the configuration may still have a backlog. They get the default settings, without limits.
         let default = edge::Lane::default();
         for number in 0..state.lanes.len() {
             let lane = config.lanes.iter().find(|lane| lane.name == state.lanes[number].name).unwrap_or(&default);
@@ -101,14 +102,14 @@ impl Turns {
         state.smallest().is_some()
     }
 
-    /// The place of the lane `name`.
+    /// Returns the handle for the lane `name`, registering the lane if it is new.
     pub fn place(&self, name: &str) -> Place {
         let mut state = self.state();
         let lane = state.lane(name);
         Place { turns: self.clone(), lane, traffic: state.lanes[lane].traffic.clone() }
     }
 
-    /// Keeps what was sent on disk until `stop`.
+    /// Periodically saves the data usage to disk until `stop`.
     pub async fn keep(self, stop: CancellationToken) -> Result<(), Infallible> {
         let mut saved = Instant::now();
         loop {
@@ -117,9 +118,9 @@ impl Turns {
             if let Some((file, text)) = unsaved {
                 saved = Instant::now();
                 let write = move || files::replace(&file, &text).map_err(|e| format!("{}: {e}", file.display()));
-                // Blocking, and not on a thread that has connections to serve.
+                // Write on a blocking thread, so that connections are not stalled.
                 if let Ok(Err(reason)) = tokio::task::spawn_blocking(write).await {
-                    tracing::warn!(reason, "what was sent is counted, and forgotten by a restart");
+                    tracing::warn!(reason, "cannot save the data usage; usage since the last save will be lost on restart");
                 }
             }
             if !goes_on {
@@ -138,19 +139,19 @@ fn terms(lane: &edge::Lane) -> Terms {
 }
 
 impl State {
-    /// Reads what was sent before this start: some hundred bytes, once.
+    /// Loads the saved data usage. Blocking is acceptable, because this reads a few hundred bytes once.
     fn remember(&mut self, data_dir: &Path) {
         let file = data_dir.join(FILE);
         let read = std::fs::read(&file).ok().map(|text| serde_json::from_slice::<Usage>(&text));
         let usage = read.transpose().unwrap_or_else(|e| {
-            tracing::warn!(file = %file.display(), reason = %e, "what was sent before this start is unknown; counting from 0");
+            tracing::warn!(file = %file.display(), reason = %e, "cannot read the saved data usage; counting from 0");
             None
         });
         let Usage { link, lanes } = usage.unwrap_or_default();
         (self.link.used, self.remembered, self.file) = (link, lanes, Some(file));
     }
 
-    /// The number of the lane `name`, which may be new.
+    /// Returns the index of the lane `name`, adding the lane if it is new.
     fn lane(&mut self, name: &str) -> usize {
         if let Some(known) = self.lanes.iter().position(|lane| lane.name == name) {
             return known;
@@ -161,7 +162,7 @@ impl State {
         self.schedule.add(terms(&edge::Lane::default()))
     }
 
-    /// Counts what the lane's connections have carried since; bytes that may still be sent.
+    /// Charges the lane's new traffic to the budgets, and returns the bytes that it may still send.
     fn left(&mut self, lane: usize, clock: &Clock) -> Result<u64, Held> {
         let lane = &mut self.lanes[lane];
         let carried = lane.traffic.bytes();
@@ -186,7 +187,7 @@ impl State {
         all.filter_map(Limits::smallest).min()
     }
 
-    /// What has to be written, and where.
+    /// Returns the path and contents of the usage file if it needs to be written now.
     fn unsaved(&mut self, is_due: bool) -> Option<(PathBuf, Vec<u8>)> {
         let much = self.smallest()? / SAVE_PART;
         if self.unsaved == 0 || !(is_due || self.unsaved >= much) {
@@ -200,8 +201,10 @@ impl State {
 }
 
 impl Place {
-    /// The lane has so many bytes `under_way`, and `pending` ones that are not on the wire yet, or `pending_max` if they do not
-    /// compress; its next events may be `late`.
+    /// Reports the lane's load and returns what it may send next, or the reason why it is paused.
+    ///
+    /// `pending` estimates the bytes that are not on the wire yet, and `pending_max` is their size without compression.
+    /// `late` is whether the next events are part of a backlog.
     pub fn turn(&self, under_way: usize, late: bool, pending: u64, pending_max: u64) -> Result<Turn, Held> {
         let mut state = self.turns.state();
         let stand = Stand { under_way, late, spent: self.traffic.bytes() + pending };
@@ -211,27 +214,27 @@ impl Place {
         Ok(Turn { bytes: turn.bytes.min(beside(pending)), events: beside(pending_max), ..turn })
     }
 
-    /// Whether anything may be sent.
+    /// Checks that no data limit or quiet hours pause this lane.
     pub fn is_open(&self) -> Result<(), Held> {
         self.turns.state().left(self.lane, &self.turns.clock).map(drop)
     }
 
-    /// See [`Schedule::receipt`].
+    /// Reports a receipt to the scheduler and returns whether it was slow. See [`Schedule::receipt`].
     pub fn receipt(&self, bytes: usize, took: Duration, now: Instant) -> bool {
         self.turns.state().schedule.receipt(self.lane, bytes, took, now)
     }
 
-    /// See [`Schedule::pong`].
+    /// Reports the round-trip time of a ping to the scheduler.
     pub fn pong(&self, took: Duration, now: Instant) {
         self.turns.state().schedule.pong(self.lane, took, now);
     }
 
-    /// Its connections are gone.
+    /// Notifies the scheduler that the lane's connections have closed.
     pub fn lost(&self) {
         self.turns.state().schedule.lost(self.lane);
     }
 
-    /// What it has sent on this day and in this month, where that is limited.
+    /// Returns the lane's usage in the current day and month, or `None` if no data limit is configured.
     pub fn used(&self) -> Option<Used> {
         let state = self.turns.state();
         let budget = &state.lanes[self.lane].budget;

@@ -1,10 +1,12 @@
-//! Events as Pulsar's messages: batches, of a single one too, written by hand straight into the output, because a lane writes
-//! half a million of them a second.
+//! Encodes events as Pulsar batch messages. A single event is sent as a batch of one.
+//!
+//! The protobuf encoding is written by hand, directly into the output buffer, because a lane encodes up to 500,000
+//! events per second.
 //!
 //! ```text
-//! batch's payload:  (metadata size u32 · SingleMessageMetadata · data) per event
+//! batch payload:  (metadata size u32 · SingleMessageMetadata · data) per event
 //! ```
-//! Sizes are big-endian. Field numbers are those of PulsarApi.proto.
+//! Sizes are big-endian. Field numbers are from PulsarApi.proto.
 
 use bytes::{BufMut, BytesMut};
 use prost::Message as _;
@@ -16,25 +18,25 @@ use tidegate_config::edge::Compression;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::frame::{Sender, message};
 
-/// Higher ones make batches of readings no smaller, and take longer (benches/compression.py).
+/// zstd compression level. Higher levels are slower and do not make batches of sensor readings smaller
+/// (benches/compression.py).
 const ZSTD_LEVEL: i32 = 1;
 
-/// One event on its way.
+/// An event with the delivery metadata needed to encode it for Pulsar.
 #[derive(Clone, Copy, Debug)]
 pub struct Outgoing<'a> {
-    /// Its sequence in the lane.
+    /// Sequence number of the event in its lane.
     pub seq: u64,
-    /// It was delivered from a backlog.
+    /// Whether the event is delivered from a backlog.
     pub late: bool,
-    /// `node.incarnation.lane`.
+    /// Stream name, in the form `node.incarnation.lane`.
     pub stream: &'a str,
-    /// The event.
     pub event: EventRef<'a>,
-    /// Where its trace stands now, if that is further than where the event began.
+    /// W3C `traceparent` of the uplink span, if the gateway is tracing this event.
     pub traceparent: Option<&'a str>,
 }
 
-/// Appends an event as it lies in a batch.
+/// Appends one event to `out` in the format of a batch entry.
 pub fn batch_entry(out: &mut BytesMut, outgoing: &Outgoing<'_>) {
     let start = out.len();
     out.reserve(outgoing.event.data.len() + 512);
@@ -47,7 +49,7 @@ pub fn batch_entry(out: &mut BytesMut, outgoing: &Outgoing<'_>) {
     out.extend_from_slice(outgoing.event.data);
 }
 
-/// Appends the frame of a batch whose events were written by [`batch_entry`]; returns the message's size.
+/// Appends the Pulsar frame for a batch of entries encoded by [`batch_entry`], and returns the message size.
 pub fn batch(
     out: &mut BytesMut,
     sender: &Sender<'_>,
@@ -55,7 +57,7 @@ pub fn batch(
     entries: &[u8],
     compression: Compression,
 ) -> usize {
-    let count = i32::try_from(events).unwrap_or(i32::MAX); // batch_events is far below
+    let count = i32::try_from(events).unwrap_or(i32::MAX); // `batch_events` is far below `i32::MAX`
     let send = CommandSend {
         producer_id: sender.producer_id,
         sequence_id: lowest,
@@ -77,19 +79,19 @@ pub fn batch(
     })
 }
 
-/// Compressed bytes with their kind; `None`: as they are, also when compression gains nothing.
+/// Compresses a batch payload. Returns `None` if compression is off or would not make it smaller.
 fn compress(entries: &[u8], how: Compression) -> Option<(CompressionType, Vec<u8>)> {
     let (kind, bytes) = match how {
         Compression::None => return None,
-        // Pulsar's LZ4 is the bare block; the size goes into the metadata.
+        // Pulsar expects a raw LZ4 block, with the uncompressed size in the metadata.
         Compression::Lz4 => (CompressionType::Lz4, lz4::block::compress(entries, None, false)),
         Compression::Zstd => (CompressionType::Zstd, zstd::bulk::compress(entries, ZSTD_LEVEL)),
     };
-    // Both fail only for want of room in buffers they size themselves.
+    // Errors can be ignored: both libraries fail only on a too small buffer, and they size the buffer themselves.
     bytes.ok().filter(|b| b.len() < entries.len()).map(|b| (kind, b))
 }
 
-/// Field numbers of SingleMessageMetadata.
+/// Protobuf field numbers of `SingleMessageMetadata`.
 const PROPERTIES: u8 = 1;
 const KEY: u8 = 2;
 const PAYLOAD_SIZE: u8 = 3;
@@ -119,19 +121,20 @@ fn attributes(out: &mut BytesMut, o: &Outgoing<'_>) {
     for (name, value) in e.extensions() {
         property(out, PROPERTIES, names::CE_PREFIX, name, value.as_bytes());
         if trace::is_ours(name) {
-            // As OpenTelemetry's instrumentations of Pulsar's clients look for it. The attribute tells where the event began.
+            // Add an unprefixed copy, where OpenTelemetry's Pulsar instrumentations expect it. The prefixed attribute
+            // keeps the event's original context.
             let now = o.traceparent.filter(|_| name == trace::TRACEPARENT).unwrap_or(value);
             property(out, PROPERTIES, "", name, now.as_bytes());
         }
     }
     bytes_field(out, KEY, e.key().as_bytes());
-    // Pulsar's event time is unsigned and 0 means none: a clock that stood before 1970 gives none.
+    // Pulsar's event time is unsigned and 0 means unset, so times up to 1970 are omitted.
     if let Some(ms) = u64::try_from(e.time.unix_ms()).ok().filter(|ms| *ms > 0) {
         varint_field(out, EVENT_TIME, ms);
     }
 }
 
-/// A KeyValue { 1: key, 2: value } as field `number`.
+/// Appends a protobuf `KeyValue { 1: key, 2: value }` as field `number`, with `prefix` before the key.
 fn property(out: &mut BytesMut, number: u8, prefix: &str, key: &str, value: &[u8]) {
     let key_len = prefix.len() + key.len();
     let size = 1 + varint_len(key_len) + key_len + 1 + varint_len(value.len()) + value.len();

@@ -1,4 +1,4 @@
-//! What we write by hand, read back by the crate that Pulsar's other users decode with.
+//! Checks our hand-written encoding by decoding it with the crate that other Pulsar users use.
 
 use proptest::prelude::*;
 use pulsar::message::proto::{KeyValue, SingleMessageMetadata};

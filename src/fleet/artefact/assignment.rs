@@ -1,4 +1,4 @@
-//! The assignment: which document and which models a node runs. [pure]
+//! Assignments: signed statements of which document and which models a node runs. [pure]
 
 use std::fmt;
 
@@ -13,36 +13,34 @@ use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::hex::{parse_hex, show_hex};
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Largest assignment, in bytes of JSON: names, two sentences, and [`model::MODELS_MAX`] models of at most 200 bytes.
+/// Maximum size of an assignment's JSON in bytes, enough for names, two sentences and [`model::MODELS_MAX`] models of
+/// 200 bytes each.
 pub const ASSIGNMENT_BYTES_MAX: usize = 8192;
 
-/// Longest name of a node (`node.id`), in bytes.
+/// Maximum length of a node name (`node.id`), in bytes.
 pub const NODE_BYTES_MAX: usize = 64;
 
-/// Longest reason and author, in bytes: a sentence.
+/// Maximum length of the free-text fields `reason` and `by`, in bytes.
 pub const TEXT_BYTES_MAX: usize = 512;
 
-/// Largest number of an assignment: what every JSON reader keeps exact (RFC 8259 §6). With one assignment a second that is
-/// 285 million years.
+/// Maximum assignment number: the largest integer that every JSON parser represents exactly (RFC 8259 §6). At one
+/// assignment per second it lasts 285 million years.
 pub const NUMBER_MAX: u64 = (1 << 53) - 1;
 
-/// SHA-256 of a payload.
+/// The SHA-256 digest of a payload, serialized as hexadecimal text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// From its bytes.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// Its bytes.
     pub const fn bytes(self) -> [u8; 32] {
         self.0
     }
 
-    /// Of these bytes.
     pub fn of(bytes: &[u8]) -> Self {
         let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
         let mut digest = [0; 32];
@@ -50,7 +48,7 @@ impl Digest {
         Self(digest)
     }
 
-    /// Reads 64 hexadecimal digits.
+    /// Parses a digest from 64 hexadecimal digits.
     pub fn parse(text: &str) -> Option<Self> {
         parse_hex(text).map(Self)
     }
@@ -72,7 +70,7 @@ impl TryFrom<String> for Digest {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        Self::parse(&text).ok_or("a digest has 64 hexadecimal digits")
+        Self::parse(&text).ok_or("a SHA-256 digest must have 64 hexadecimal digits")
     }
 }
 
@@ -82,55 +80,54 @@ impl From<Digest> for String {
     }
 }
 
-/// Names a document.
+/// A reference to a configuration document, by digest and version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DocumentRef {
-    /// Of its text.
+    /// Digest of the document's TOML text.
     pub sha256: Digest,
-    /// As its `[document]` says.
+    /// The version declared in the document's `[document]` table.
     pub version: u64,
 }
 
-/// Which document and which models a node runs. An unknown field could restrict it: it is refused.
+/// The desired document and models of one node. Unknown fields are rejected, because they could restrict the
+/// assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
-    /// The node.
     pub node: String,
-    /// The epoch of the keyring in force; a node takes it with that keyring only.
+    /// The keyring epoch. A node accepts the assignment only while its keyring has this epoch.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// Grows with every assignment to the node, from 1.
+    /// Starts at 1 and increases with every assignment to the node.
     pub number: u64,
-    /// When it was made.
     #[serde(with = "json::time")]
     pub issued_at: Timestamp,
-    /// When the node no longer takes it.
+    /// The time from which the node rejects the assignment.
     #[serde(with = "json::optional_time", default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
-    /// The document; `None`: the node's own file alone, as before anything was pushed.
+    /// The document to run, or `None` to run only the local configuration.
     pub document: Option<DocumentRef>,
-    /// The models. One that is not among them stays as it is; not written while there are none, so that the version before
-    /// reads it.
+    /// The assigned models. Models that are not listed stay unchanged. Omitted when empty, so that the previous release
+    /// can read the assignment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelAssigned>,
-    /// Why, for people.
+    /// Human-readable reason for the change.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Who, for people.
+    /// Human-readable name of the person who requested the change.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
 }
 
 impl Assignment {
-    /// As a payload to sign.
+    /// Wraps the assignment in an unsigned envelope.
     pub fn to_envelope(&self) -> Envelope {
-        // Strings and numbers: cannot fail.
+        // Serializing strings and numbers cannot fail.
         Envelope::new(Kind::Assignment, serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Reads what a controller key has signed.
+    /// Parses and validates an assignment from a payload signed by a controller key.
     pub fn of(verified: &Verified) -> Result<Self, Refusal> {
         let malformed = |why: String| Refusal::Malformed { what: Kind::Assignment, why };
         if verified.kind() != Kind::Assignment {
@@ -141,12 +138,13 @@ impl Assignment {
         Ok(read)
     }
 
-    /// Its place among all of the node's.
+    /// Returns the epoch and counter that order this assignment among the node's others.
     pub fn at(&self) -> Number {
         Number::new(self.epoch, self.number)
     }
 
-    /// Whether it is for `node`, and not expired; `now` is `None` while the clock cannot be trusted.
+    /// Checks that the assignment is for `node` and has not expired. Pass `None` for `now` while the clock is not
+    /// trusted.
     pub fn is_for(&self, node: &str, now: Option<Timestamp>) -> Result<(), Refusal> {
         if self.node != node {
             let (for_node, this_node) = (self.node.clone(), node.to_owned());
@@ -158,22 +156,22 @@ impl Assignment {
     fn within_bounds(&self) -> Result<(), String> {
         let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if self.node.is_empty() || self.node.len() > NODE_BYTES_MAX || !self.node.chars().all(plain) {
-            return Err("its node is no name of a node".to_owned());
+            return Err("its node name is invalid".to_owned());
         }
         if !(1..=NUMBER_MAX).contains(&self.number) {
-            return Err(format!("its number is {}, not from 1 to {NUMBER_MAX}", self.number));
+            return Err(format!("its number is {}, expected 1 to {NUMBER_MAX}", self.number));
         }
         if self.epoch > NUMBER_MAX {
-            return Err(format!("its epoch is {}, not from 0 to {NUMBER_MAX}", self.epoch));
+            return Err(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", self.epoch));
         }
         let version = self.document.map(|document| document.version);
         if version.is_some_and(|version| !(1..=VERSION_MAX).contains(&version)) {
-            return Err(format!("its document's version is not from 1 to {VERSION_MAX}"));
+            return Err(format!("its document version is not between 1 and {VERSION_MAX}"));
         }
         model::check(&self.models)?;
         for (what, text) in [("reason", &self.reason), ("by", &self.by)] {
             if text.len() > TEXT_BYTES_MAX || text.chars().any(char::is_control) {
-                return Err(format!("its {what:?} has more than {TEXT_BYTES_MAX} bytes, or is not one line"));
+                return Err(format!("its {what:?} field exceeds {TEXT_BYTES_MAX} bytes or contains a control character"));
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! A command for a device behind a node, as the cloud sends it. [pure]
+//! The signed form of a device command, as sent from the cloud to a gateway. [pure]
 
 use std::time::Duration;
 
@@ -11,50 +11,45 @@ use super::refusal::Refusal;
 use crate::names::{check_content_type, check_device, check_id, check_name};
 use tidegate_common::event::time::Timestamp;
 
-/// Largest payload: twice in base64 and with what is around it, it is half of the largest message. A gateway may take
-/// less (`commands.max_command`).
+/// Maximum size of a command's payload in bytes. After two rounds of base64 plus framing, it fills half of the largest
+/// message. A gateway may set a lower limit (`commands.max_command`).
 pub const PAYLOAD_BYTES_MAX: usize = 256 * 1024;
 
-/// Largest command, in bytes of JSON.
+/// Maximum size of a command's JSON, in bytes.
 pub const COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX.div_ceil(3) * 4 + 8 * 1024;
 
-/// What a device is to do. An unknown field could restrict it: it is refused.
+/// A command for one device. Unknown fields are rejected, because they could restrict the command.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Command {
-    /// The node that the device is at.
+    /// The gateway that the device connects to.
     pub node: String,
-    /// Whom it is for.
     pub device: String,
-    /// Unique for the device: the same one again is the same command.
+    /// Unique per device. A command with a known ID is treated as a duplicate.
     pub id: String,
-    /// What to do.
     pub name: String,
-    /// Of the payload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
-    /// Parameters.
     #[serde(with = "json::base64", default, skip_serializing_if = "Vec::is_empty")]
     pub payload: Vec<u8>,
-    /// When it was made.
     #[serde(with = "json::time")]
     pub issued_at: Timestamp,
-    /// When it is given up.
+    /// The time at which the command is discarded if it is still pending.
     #[serde(with = "json::time")]
     pub expires_at: Timestamp,
-    /// Who, for people.
+    /// Human-readable name of the person who sent the command.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
 }
 
 impl Command {
-    /// As a payload to sign.
+    /// Wraps the command in an unsigned envelope.
     pub fn to_envelope(&self) -> Envelope {
-        // Strings and numbers: cannot fail.
+        // Serializing strings and numbers cannot fail.
         Envelope::new(Kind::Command, serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Reads what a controller key has signed.
+    /// Parses and validates a command from a payload signed by a controller key.
     pub fn of(verified: &Verified) -> Result<Self, Refusal> {
         let malformed = |why: String| Refusal::Malformed { what: Kind::Command, why };
         if verified.kind() != Kind::Command {
@@ -65,14 +60,15 @@ impl Command {
         Ok(read)
     }
 
-    /// How long it still waits at `node`. While the clock cannot be trusted (`now` is `None`): as long as when it was made.
+    /// Checks that the command is for `node`, and returns the time left until it expires. Returns the full lifetime if
+    /// `now` is `None` (clock not trusted).
     pub fn waits_at(&self, node: &str, now: Option<Timestamp>) -> Result<Duration, Refusal> {
         if self.node != node {
             let (for_node, this_node) = (self.node.clone(), node.to_owned());
             return Err(Refusal::ForeignNode { what: Kind::Command, for_node, this_node });
         }
         Refusal::if_expired(Kind::Command, Some(self.expires_at), now)?;
-        // A clock that is behind must not prolong it.
+        // A slow clock must not extend the command's lifetime.
         let from = now.unwrap_or(self.issued_at).max(self.issued_at);
         let left_ms = self.expires_at.unix_ms().saturating_sub(from.unix_ms());
         Ok(Duration::from_millis(u64::try_from(left_ms).unwrap_or(0)))
@@ -84,19 +80,19 @@ impl Command {
         check_name(&self.name)?;
         self.content_type.as_deref().map_or(Ok(()), check_content_type)?;
         if self.payload.len() > PAYLOAD_BYTES_MAX {
-            return Err(format!("its payload has {} bytes, at most {PAYLOAD_BYTES_MAX} are taken", self.payload.len()));
+            return Err(format!("its payload has {} bytes, the limit is {PAYLOAD_BYTES_MAX}", self.payload.len()));
         }
         if self.expires_at <= self.issued_at {
-            return Err("it ends before it begins".to_owned());
+            return Err("its expires_at is not later than its issued_at".to_owned());
         }
         if self.by.len() > TEXT_BYTES_MAX || self.by.chars().any(char::is_control) {
-            return Err(format!("its \"by\" has more than {TEXT_BYTES_MAX} bytes, or is not one line"));
+            return Err(format!("its \"by\" field exceeds {TEXT_BYTES_MAX} bytes or contains a control character"));
         }
         Ok(())
     }
 }
 
-/// No payload: it may hold credentials.
+/// Omits the payload, which may contain credentials.
 impl std::fmt::Debug for Command {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { device, id, name, payload, .. } = self;

@@ -1,4 +1,4 @@
-//! What makes a message acceptable, given what was accepted before. [pure]
+//! Verifies an inbox message: its signatures, epoch, assignment number and expiry. [pure]
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -15,86 +15,83 @@ use crate::number::{Number, is_zero};
 use tidegate_common::event::time::Timestamp;
 use tidegate_config::overlay::Header;
 
-/// What was accepted before: to be kept on disk, and stored before anything is done about an [`Offer`].
+/// The most recently accepted assignment. Must be persisted before the gateway acts on a [`DesiredState`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Accepted {
-    /// Epoch of the last assignment; files of the version before have none.
+    /// Epoch of the last assignment. Missing in files written by the previous release.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// Number of the last assignment; 0: none yet.
+    /// Counter of the last assignment, or 0 if there was none.
     pub number: u64,
-    /// What was signed in it.
+    /// Digest of the last assignment's signed payload.
     pub assignment: Option<Digest>,
 }
 
 impl Accepted {
-    /// The last assignment's place, of which this was signed.
     pub fn new(at: Number, assignment: Option<Digest>) -> Self {
         Self { epoch: at.epoch, number: at.n, assignment }
     }
 
-    /// The last assignment's place: only what comes after it is taken.
+    /// Returns the number of the last assignment. Only higher numbers are accepted.
     pub fn at(&self) -> Number {
         Number::new(self.epoch, self.number)
     }
 }
 
-/// Who is asked, and what it knows.
+/// The gateway state against which an inbox message is verified.
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'s> {
-    /// This node.
+    /// The `node.id` of this gateway.
     pub node: &'s str,
-    /// Whom it trusts.
     pub trust: &'s Trust,
-    /// What it accepted before.
     pub accepted: Accepted,
-    /// The time; `None` while the clock cannot be trusted: then nothing is refused for its age.
+    /// The current time, or `None` while the clock is not trusted, which disables expiry checks.
     pub now: Option<Timestamp>,
 }
 
-/// What a message comes to. The keyring stands for itself: one that revokes the key of its own assignment counts.
+/// The result of verifying an inbox message. The keyring is verified independently, so it takes effect even if it
+/// revokes the key that signed the accompanying assignment.
 #[derive(Clone, Debug)]
 pub struct Judgement {
-    /// A newer keyring, to be kept on disk as it came, and the trust that it gives. `None`: no newer one.
+    /// A newer keyring and the resulting trust store, or `None` if there is none. The envelope must be persisted
+    /// unchanged.
     pub keyring: Option<Result<(Envelope, Trust), Refusal>>,
-    /// The desired state.
     pub state: Result<Offer, Refusal>,
 }
 
-/// A desired state that may be tried.
+/// A verified assignment with its document, ready for a trial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// What is assigned.
     pub assignment: Assignment,
-    /// The document; `None`: the gateway's own file alone.
+    /// The assigned document, or `None` to run only the local configuration.
     pub document: Option<Document>,
-    /// What has been accepted with it.
+    /// The record to persist before acting on this assignment.
     pub accepted: Accepted,
 }
 
-/// A document that may be tried.
+/// A configuration document whose signature has been verified.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Document {
-    /// TOML.
+    /// The document's TOML source.
     pub text: String,
-    /// As its `[document]` says.
+    /// The version declared in the `[document]` table.
     pub version: u64,
-    /// Of the text.
     pub sha256: Digest,
-    /// Who signed it.
     pub signer: KeyId,
 }
 
-/// No text: it may hold credentials.
+/// Omits the text, which may contain credentials.
 impl fmt::Debug for Document {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Document(version {}, {} bytes, by {})", self.version, self.text.len(), self.signer)
     }
 }
 
-/// Judges the bytes of an inbox message. Whoever acts on the offer must first have stored [`Offer::accepted`]; whoever
-/// stops before has the same offer again.
+/// Decodes and verifies an inbox message.
+///
+/// The caller must persist [`DesiredState::accepted`] before acting on the result. If the process stops before that,
+/// the same message is accepted again.
 pub fn judge(bytes: &[u8], situation: &Situation<'_>) -> Judgement {
     let message = match Message::decode(bytes) {
         Ok(message) => message,
@@ -109,7 +106,8 @@ pub fn judge(bytes: &[u8], situation: &Situation<'_>) -> Judgement {
     Judgement { keyring, state }
 }
 
-/// An older or the same keyring is no news and no harm: the cloud may not have heard of the newest yet.
+/// Verifies a keyring, returning `None` if it is unchanged or older. That is not an error: the cloud may not have the
+/// newest keyring yet.
 fn newer_keyring(envelope: Envelope, trust: &Trust) -> Option<Result<(Envelope, Trust), Refusal>> {
     match trust.with_keyring(envelope.clone()) {
         Ok(newer) if newer == *trust => None,
@@ -147,7 +145,8 @@ fn judge_state(assignment: Envelope, document: Option<Envelope>, situation: &Sit
     Ok(Offer { assignment, document, accepted })
 }
 
-/// Of this epoch alone: an earlier one is over, and a controller key cannot begin a later one by itself.
+/// Checks that the assignment belongs to the current epoch. Earlier epochs are closed, and a controller key alone
+/// cannot start a later one.
 fn in_epoch(number: Number, epoch: u64) -> Result<(), Refusal> {
     match number.epoch.cmp(&epoch) {
         Ordering::Equal => Ok(()),
@@ -156,7 +155,8 @@ fn in_epoch(number: Number, epoch: u64) -> Result<(), Refusal> {
     }
 }
 
-/// The epoch of what was accepted counts as well: the file of the keyring may be lost, and its revocations with it.
+/// Checks that `number` is higher than the last accepted one. The comparison includes the epoch, because the keyring
+/// file and its revocations may have been lost.
 fn newer(number: Number, digest: Digest, accepted: Accepted) -> Result<(), Refusal> {
     match number.cmp(&accepted.at()) {
         Ordering::Greater => Ok(()),
@@ -166,8 +166,8 @@ fn newer(number: Number, digest: Digest, accepted: Accepted) -> Result<(), Refus
     }
 }
 
-/// Judges a signed document on its own: the signature, that it has a version, and its expiry. What is in it is for
-/// [`tidegate_config::EdgeConfig::load_with`] to judge.
+/// Verifies a document's signature, version and expiry. Its settings are validated later by
+/// [`tidegate_config::EdgeConfig::load_with`].
 pub fn judge_document(envelope: Envelope, trust: &Trust, now: Option<Timestamp>) -> Result<Document, Refusal> {
     let verified = trust.verify(envelope, Kind::Config)?;
     let unreadable = |why: String| Refusal::Document { why };

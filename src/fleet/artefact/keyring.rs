@@ -1,13 +1,13 @@
-//! The keyring: keys that are trusted and revoked besides those of the gateway's own file, without a visit. [pure]
+//! Keyrings, which add and revoke trusted keys remotely, on top of a gateway's local configuration. [pure]
 //!
-//! A keyring is the full state, not a change: only the newest counts, so a gateway that missed some ends up like one that
-//! has seen them all. It cannot add root keys; a fleet should have a second root key in its files from the start, whose
-//! secret lies in a safe.
+//! A keyring holds the full state rather than a change. Only the newest one counts, so a gateway can miss some safely.
+//! A keyring cannot add root keys. A fleet should therefore configure a second root key from the start, and keep its
+//! secret in a safe.
 //!
-//! Its *epoch* stands above the numbers of assignments: only assignments of this very epoch are taken, and all of the epochs
-//! before are older than the first of this one. Whoever had a controller key may have used up the numbers (the last one,
-//! `NUMBER_MAX`, with a single message); a keyring that revokes that key, adds another and raises the epoch leaves them
-//! behind. The same when the cloud has lost its count.
+//! The keyring's *epoch* takes precedence over assignment numbers. A gateway accepts only assignments of the current
+//! epoch, and all of them are newer than those of earlier epochs. An attacker with a controller key can use up the
+//! numbers with a single message numbered `NUMBER_MAX`. To recover, publish a keyring that revokes that key, adds
+//! another and raises the epoch. Raising the epoch also helps when the cloud has lost its counter.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,47 +20,46 @@ use crate::number::is_zero;
 use tidegate_common::event::time::Timestamp;
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Largest keyring, in bytes of JSON: as many keys as there may be, with room.
+/// Maximum size of a keyring's JSON in bytes, with headroom above the maximum number of keys.
 pub const KEYRING_BYTES_MAX: usize = 64 * 1024;
 
-/// Most keys of one kind.
+/// Maximum number of keys per role in a keyring.
 pub const KEYS_MAX: usize = 64;
 
-/// Most revoked ids: years of rotation.
+/// Maximum number of revoked key IDs, enough for years of key rotation.
 pub const REVOKED_MAX: usize = 1024;
 
-/// What a root key has signed.
+/// A list of trusted and revoked keys, signed by a root key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Keyring {
-    /// Grows with every keyring, from 1.
+    /// Starts at 1 and increases with every keyring.
     pub version: u64,
-    /// Never lower than that of the keyring before; 0 as long as nobody raised it. Not written then: gateways of the version
-    /// that knows no epochs take such a keyring, and no other.
+    /// The assignment epoch, which never decreases. Omitted while it is 0, because gateways from before epochs were
+    /// introduced reject the field.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// When it was made.
     #[serde(with = "json::time")]
     pub issued_at: Timestamp,
-    /// Sign documents, besides those of the gateway's file.
+    /// Keys that may sign documents, in addition to those in the gateway's local configuration.
     #[serde(default)]
     pub artefact_keys: Vec<PublicKey>,
-    /// Sign assignments, besides those of the gateway's file.
+    /// Keys that may sign assignments, in addition to those in the gateway's local configuration.
     #[serde(default)]
     pub controller_keys: Vec<PublicKey>,
-    /// No longer trusted, wherever they stand.
+    /// IDs of keys that are no longer trusted, even if the local configuration lists them.
     #[serde(default)]
     pub revoked: Vec<KeyId>,
 }
 
 impl Keyring {
-    /// As a payload to sign.
+    /// Wraps the keyring in an unsigned envelope.
     pub fn to_envelope(&self) -> Envelope {
-        // Strings and numbers: cannot fail.
+        // Serializing strings and numbers cannot fail.
         Envelope::new(Kind::Keyring, serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Reads what a root key has signed.
+    /// Parses and validates a keyring from a payload signed by a root key.
     pub fn of(verified: &Verified) -> Result<Self, Refusal> {
         let malformed = |why: String| Refusal::Malformed { what: Kind::Keyring, why };
         if verified.kind() != Kind::Keyring {
@@ -68,10 +67,10 @@ impl Keyring {
         }
         let read: Self = json::read(verified.payload(), KEYRING_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
         if !(1..=VERSION_MAX).contains(&read.version) {
-            return Err(malformed(format!("its version is {}, not from 1 to {VERSION_MAX}", read.version)));
+            return Err(malformed(format!("its version is {}, expected 1 to {VERSION_MAX}", read.version)));
         }
         if read.epoch > NUMBER_MAX {
-            return Err(malformed(format!("its epoch is {}, not from 0 to {NUMBER_MAX}", read.epoch)));
+            return Err(malformed(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", read.epoch)));
         }
         for (what, found, max) in [
             ("artefact_keys", read.artefact_keys.len(), KEYS_MAX),
@@ -79,11 +78,11 @@ impl Keyring {
             ("revoked", read.revoked.len(), REVOKED_MAX),
         ] {
             if found > max {
-                return Err(malformed(format!("its {what} are {found}, at most {max} are taken")));
+                return Err(malformed(format!("its {what} list has {found} entries, the limit is {max}")));
             }
         }
         if read.revoked.contains(&verified.signer()) {
-            // It would take away the ground it stands on; another root key must say so.
+            // The keyring would invalidate itself. Only another root key can revoke this one.
             return Err(malformed(format!("it revokes the key that signed it, {}", verified.signer())));
         }
         Ok(read)

@@ -1,4 +1,4 @@
-//! Ed25519 keys (RFC 8032): what they are written as, and their ids. [pure]
+//! Ed25519 keys (RFC 8032), with their text formats and IDs. [pure]
 
 use std::fmt;
 
@@ -13,43 +13,42 @@ use zeroize::{Zeroize as _, Zeroizing};
 use tidegate_common::sys::hex;
 use tidegate_config::key_text::{self, KEY_ID_BYTES, PUBLIC_KEY_BYTES};
 
-/// Bytes of a signature (RFC 8032 §5.1.6).
+/// Length of an Ed25519 signature in bytes (RFC 8032 §5.1.6).
 pub const SIGNATURE_BYTES: usize = 64;
 
-/// Bytes of the secret that a key is made from (RFC 8032 §5.1.5).
+/// Length in bytes of the seed from which an Ed25519 key is derived (RFC 8032 §5.1.5).
 pub const SEED_BYTES: usize = 32;
 
-/// Largest secret key file: a real one has 119 bytes.
+/// Maximum size of a secret key file in bytes. A typical one has 119.
 pub const SECRET_KEY_FILE_BYTES_MAX: usize = 4096;
 
-/// What precedes the seed in PKCS#8 for Ed25519, version 1 without the public key (RFC 8410 §7): what OpenSSL writes
-/// and everybody reads.
+/// The DER prefix of an Ed25519 seed in PKCS#8 version 1, without the public key (RFC 8410 §7). OpenSSL writes this
+/// form, and all tools can read it.
 const PKCS8_HEAD: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// Why a key cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// The text is no public key.
+    /// The text is not a valid public key.
     #[error("{0}")]
     Public(String),
-    /// The text is no key id.
+    /// The text is not a valid key ID.
     #[error("{0}")]
     Id(String),
-    /// The file is no secret key.
     #[error(
-        "holds no Ed25519 secret key (PKCS#8, \"-----BEGIN PRIVATE KEY-----\"); \"tidegate keys signing\" makes one"
+        "does not contain an Ed25519 secret key (PKCS#8, \"-----BEGIN PRIVATE KEY-----\"); create one with \
+         \"tidegate keys signing\""
     )]
     Secret,
 }
 
-/// Names a key: the first 8 bytes of the SHA-256 of the raw public key.
+/// A key identifier: the first 8 bytes of the SHA-256 digest of the raw public key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct KeyId([u8; KEY_ID_BYTES]);
 
 impl KeyId {
-    /// Reads 16 hexadecimal digits.
+    /// Parses a key ID from 16 hexadecimal digits.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         key_text::parse_key_id(text).map(Self).map_err(KeyError::Id)
     }
@@ -81,7 +80,6 @@ impl From<KeyId> for String {
     }
 }
 
-/// A public key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublicKey {
@@ -90,7 +88,7 @@ pub struct PublicKey {
 }
 
 impl PublicKey {
-    /// Reads `tidegate-pub-ed25519:…`.
+    /// Parses a public key of the form `tidegate-pub-ed25519:…`.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         key_text::parse_public_key(text).map(Self::of_raw).map_err(KeyError::Public)
     }
@@ -102,12 +100,11 @@ impl PublicKey {
         Self { raw, id: KeyId(id) }
     }
 
-    /// Its id.
     pub fn id(&self) -> KeyId {
         self.id
     }
 
-    /// Whether `signature` is this key's for `message`.
+    /// Returns `true` if `signature` is a valid signature of `message` by this key.
     pub fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, self.raw).verify(message, signature).is_ok()
     }
@@ -139,20 +136,20 @@ impl From<PublicKey> for String {
     }
 }
 
-/// A secret key. What it is made from is wiped when it is no longer needed; ring keeps its own copy while this lives and
-/// does not wipe it, so a process should hold one no longer than it signs.
+/// An Ed25519 secret key. The input it is built from is zeroized, but ring does not wipe its own copy, so keep the key
+/// only as long as needed for signing.
 pub struct SecretKey {
     pair: Ed25519KeyPair,
     public: PublicKey,
 }
 
 impl SecretKey {
-    /// The key of `seed`, which must be random.
+    /// Derives a key from `seed`, which must be random.
     pub fn from_seed(seed: &[u8; SEED_BYTES]) -> Result<Self, KeyError> {
         Ed25519KeyPair::from_seed_unchecked(seed).map(Self::of_pair).map_err(|_| KeyError::Secret)
     }
 
-    /// Reads a PEM file (PKCS#8, version 1 or 2: RFC 8410 §7).
+    /// Parses a PEM file in PKCS#8 version 1 or 2 (RFC 8410 §7).
     pub fn from_pem(pem: &[u8]) -> Result<Self, KeyError> {
         if pem.len() > SECRET_KEY_FILE_BYTES_MAX {
             return Err(KeyError::Secret);
@@ -163,7 +160,7 @@ impl SecretKey {
         pair.map(Self::of_pair).map_err(|_| KeyError::Secret)
     }
 
-    /// The PEM file of the key of `seed`.
+    /// Returns the PKCS#8 PEM text of the key derived from `seed`.
     pub fn pem_of_seed(seed: &[u8; SEED_BYTES]) -> Zeroizing<String> {
         let mut der = Zeroizing::new([0_u8; PKCS8_HEAD.len() + SEED_BYTES]);
         der.iter_mut().zip(PKCS8_HEAD.iter().chain(seed)).for_each(|(to, from)| *to = *from);
@@ -177,12 +174,10 @@ impl SecretKey {
         Self { pair, public: PublicKey::of_raw(raw) }
     }
 
-    /// The public key.
     pub fn public(&self) -> &PublicKey {
         &self.public
     }
 
-    /// Signs `message`.
     pub fn sign(&self, message: &[u8]) -> [u8; SIGNATURE_BYTES] {
         let signature = self.pair.sign(message);
         let mut bytes = [0; SIGNATURE_BYTES];
@@ -191,7 +186,7 @@ impl SecretKey {
     }
 }
 
-/// Only its id: what is secret stays so.
+/// Prints only the key ID, never the secret.
 impl fmt::Debug for SecretKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "SecretKey({})", self.public.id)

@@ -1,4 +1,4 @@
-//! What lies in a node's inbox: its full desired state. [pure]
+//! The message in a node's inbox topic, which carries its full desired state. [pure]
 
 use std::collections::BTreeMap;
 
@@ -9,22 +9,24 @@ use super::envelope::{Envelope, Kind};
 use super::json;
 use super::refusal::Refusal;
 
-/// Largest message: below Pulsar's 5 MiB with room, and what a gateway with little memory can hold several times.
+/// Maximum size of an inbox message in bytes. It is well below Pulsar's 5 MiB limit, and a small gateway can hold
+/// several in memory.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// The full desired state of one node; the newest message counts. Each envelope stands for itself: the message around
-/// them is not signed, so leaving something out of it must not weaken anything.
+/// The full desired state of one node. Only the newest message counts.
+///
+/// Each envelope is signed separately and the message itself is not, so omitting an envelope must never weaken a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The newest keyring, if there is any.
+    /// The newest keyring, if one was ever published.
     pub keyring: Option<Envelope>,
-    /// Which document the node runs.
     pub assignment: Envelope,
-    /// That document.
+    /// The document that the assignment refers to, if any.
     pub document: Option<Envelope>,
 }
 
-/// As JSON. Fields of later versions (commands, models) are passed over: what they hold is signed on its own.
+/// The JSON form of an inbox message. Fields of newer releases (commands, models) are ignored, since their content is
+/// signed separately.
 #[derive(Serialize, Deserialize)]
 struct Wire<'m> {
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
@@ -36,7 +38,7 @@ struct Wire<'m> {
 }
 
 impl Message {
-    /// Reads JSON.
+    /// Parses a message from JSON without verifying its signatures.
     pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
         let malformed = |e: json::JsonError| match e {
             json::JsonError::TooLarge { bytes, bytes_max } => Refusal::TooLarge { bytes, bytes_max },
@@ -53,7 +55,7 @@ impl Message {
         })
     }
 
-    /// As JSON, one line.
+    /// Serializes the message as a single line of JSON.
     pub fn encode(&self) -> String {
         let parts = [
             ("keyring", self.keyring.as_ref()),
@@ -64,7 +66,7 @@ impl Message {
             .into_iter()
             .filter_map(|(name, envelope)| Some((name, RawValue::from_string(envelope?.encode()).ok()?)))
             .collect();
-        // Raw JSON under plain names: cannot fail.
+        // Serializing raw JSON under string keys cannot fail.
         serde_json::to_string(&parts).unwrap_or_default()
     }
 }

@@ -1,15 +1,16 @@
-//! What central operations push: signed, and judged before anything acts on it. [pure]
+//! Signed artifacts that the cloud pushes to gateways, and their verification. [pure]
 //!
 //! ```text
 //! operators' machine                     cloud                              gateway
-//! document (TOML) ─ artefact key ─┐
-//! keyring (JSON) ── root key ─────┼─► Message { keyring?, assignment, document? } ─► judge ─► Offer or Refusal
-//! assignment (JSON) ───────────────── controller key ─┘                          trust, node, accepted, now
+//! document (TOML) ─ artifact key ─┐
+//! keyring (JSON) ── root key ─────┼─► InboxMessage ─► verify_inbox_message ─► DesiredState or Rejection
+//! assignment (JSON) ───────────────── controller key ─┘  trust, node, accepted, now
 //! ```
 //!
-//! Everything signed is a DSSE envelope ([`envelope`]) whose payload type says what it is and which keys may sign it
-//! ([`trust`]): the cloud holds only controller keys, so it can choose among documents but never write one. [`judge`]
-//! is the only way from bytes to an [`Offer`]. Time is an argument; `None` while the clock cannot be trusted.
+//! Every artifact is a DSSE envelope ([`envelope`]) whose payload type determines which keys may sign it ([`trust`]).
+//! The cloud holds only controller keys, so it can choose among documents but cannot create one.
+//! [`verify_inbox_message`] is the only way to turn bytes into a [`DesiredState`]. The current time is passed as an
+//! argument, and is `None` while the clock is not trusted.
 
 pub mod assignment;
 pub mod command;

@@ -1,4 +1,4 @@
-//! Which version of a model a node runs, as an assignment says it. [pure]
+//! The model entries of an assignment: which version of a model a node runs, and in which mode. [pure]
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,28 +8,26 @@ use serde::{Deserialize, Serialize};
 use super::assignment::Digest;
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Most models of a node: each takes disk, and a line of every report.
+/// Maximum number of models per node. Each uses disk space and adds an entry to every report.
 pub const MODELS_MAX: usize = 16;
 
-/// Longest name of a model, in bytes: it is part of topics' and directories' names.
+/// Maximum length of a model name in bytes. The name appears in topic and directory names.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// A model's name: 1 to 64 lower-case letters, digits or `-`, neither at the start nor at the end a `-`, and not `lock`.
+/// A model name: 1 to 64 lowercase letters, digits or hyphens. It must not start or end with a hyphen, or be `lock`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
 impl Name {
-    /// Reads a name.
     pub fn parse(text: &str) -> Option<Self> {
         let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
         let fits = (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(allowed);
-        // Pulsar keeps -partition- for itself, and the store a file in the directory of the models.
+        // Pulsar reserves `-partition-`, and the model store has a file named `lock` in the models directory.
         let free = !text.starts_with('-') && !text.ends_with('-') && !text.contains("-partition-") && text != "lock";
         (fits && free).then(|| Self(text.to_owned()))
     }
 
-    /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -51,7 +49,7 @@ impl TryFrom<String> for Name {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        Self::parse(&text).ok_or("a model's name has 1 to 64 lower-case letters, digits or -")
+        Self::parse(&text).ok_or("a model name must have 1 to 64 lower-case letters, digits or -")
     }
 }
 
@@ -61,20 +59,20 @@ impl From<Name> for String {
     }
 }
 
-/// What becomes of a model on a node.
+/// How a node runs an assigned model version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// It is used.
+    /// The version is the one in use.
     Active,
-    /// It runs beside the one that is used.
+    /// The version runs alongside the active one, without effect.
     Shadow,
-    /// No version of it is used.
+    /// No version of the model is in use.
     Off,
 }
 
 impl Mode {
-    /// As it is written.
+    /// Returns the mode's serialized name.
     pub fn text(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -84,32 +82,30 @@ impl Mode {
     }
 }
 
-/// A version of a model, assigned to a node. An unknown field could restrict it: it is refused.
+/// A model version assigned to a node. Unknown fields are rejected, because they could restrict the assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModelAssigned {
-    /// The model.
     pub name: Name,
-    /// Its version. An older one than before is a way back.
+    /// The version to run. Assigning an older version rolls the model back.
     pub version: u64,
-    /// SHA-256 of the manifest's payload, as it was signed.
+    /// SHA-256 digest of the manifest's signed payload.
     pub digest: Digest,
-    /// What becomes of it.
     pub mode: Mode,
 }
 
-/// Whether there are as many as there may be, in order; the error is a part of a sentence.
+/// Checks the number of models, their version ranges, and that none is listed twice.
 pub fn check(models: &[ModelAssigned]) -> Result<(), String> {
     if models.len() > MODELS_MAX {
-        return Err(format!("it has {} models, at most {MODELS_MAX} are taken", models.len()));
+        return Err(format!("it has {} models, the limit is {MODELS_MAX}", models.len()));
     }
     if let Some(model) = models.iter().find(|model| !(1..=VERSION_MAX).contains(&model.version)) {
-        return Err(format!("the version of its model {} is not from 1 to {VERSION_MAX}", model.name));
+        return Err(format!("the version of model {} is not between 1 and {VERSION_MAX}", model.name));
     }
-    // One version is used and another one beside it.
+    // A model may appear twice only if exactly one of the entries is a shadow.
     let mut seen = BTreeSet::new();
     match models.iter().find(|model| !seen.insert((&model.name, model.mode == Mode::Shadow))) {
-        Some(twice) => Err(format!("it has the model {} twice", twice.name)),
+        Some(twice) => Err(format!("it lists the model {} twice", twice.name)),
         None => Ok(()),
     }
 }

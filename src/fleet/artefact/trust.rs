@@ -1,4 +1,5 @@
-//! Whom a gateway trusts with what: the keys of its own file, and what the newest keyring adds and revokes. [pure]
+//! The keys that a gateway trusts: those in its local configuration, plus the additions and revocations of the newest
+//! keyring. [pure]
 
 use std::collections::BTreeSet;
 
@@ -8,25 +9,24 @@ use super::keys::{KeyError, KeyId, PublicKey};
 use super::refusal::Refusal;
 use tidegate_config::edge::Downlink;
 
-/// Longest foreign text that is repeated in a refusal.
+/// Maximum number of characters of untrusted input quoted in a rejection.
 const ECHO_MAX: usize = 64;
 
-/// What a key may sign.
+/// The role of a key, which determines what it may sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Keyrings.
+    /// Signs keyrings.
     Root,
-    /// Documents.
+    /// Signs configuration documents and model manifests.
     Artefact,
-    /// Assignments and commands for devices.
+    /// Signs assignments and device commands.
     Controller,
 }
 
 impl Role {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::Root, Self::Artefact, Self::Controller];
 
-    /// Whose keys sign `kind`.
+    /// Returns the role whose keys may sign payloads of `kind`.
     pub fn of(kind: Kind) -> Self {
         match kind {
             Kind::Config => Self::Artefact,
@@ -35,26 +35,26 @@ impl Role {
         }
     }
 
-    /// The key of the configuration that lists them.
+    /// Returns the name of the configuration setting that lists the keys of this role.
     pub fn key(self) -> &'static str {
         match self {
-            Self::Root => "downlink.roots",
-            Self::Artefact => "downlink.artefact_keys",
+            Self::Root => "downlink.root_keys",
+            Self::Artefact => "downlink.artifact_keys",
             Self::Controller => "downlink.controller_keys",
         }
     }
 
-    /// "a root key"
+    /// Returns the role as a phrase for error messages, such as "a root key".
     pub(super) fn article(self) -> &'static str {
         match self {
             Self::Root => "a root key",
-            Self::Artefact => "an artefact key",
+            Self::Artefact => "an artifact key",
             Self::Controller => "a controller key",
         }
     }
 }
 
-/// Whom a gateway trusts.
+/// The trusted keys of a gateway by role, and the IDs of revoked keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
     roots: Vec<PublicKey>,
@@ -65,31 +65,33 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// What the gateway's own file says.
+    /// Creates a trust store from the `[downlink]` section of the local configuration.
     pub fn new(downlink: &Downlink) -> Result<Self, KeyError> {
         let keys = |texts: &[String]| texts.iter().map(|text| PublicKey::parse(text)).collect::<Result<Vec<_>, _>>();
         Ok(Self {
-            roots: keys(&downlink.roots)?,
-            artefact: keys(&downlink.artefact_keys)?,
+            roots: keys(&downlink.root_keys)?,
+            artefact: keys(&downlink.artifact_keys)?,
             controller: keys(&downlink.controller_keys)?,
             revoked: downlink.revoked.iter().map(|text| KeyId::parse(text)).collect::<Result<_, _>>()?,
             keyring: None,
         })
     }
 
-    /// This root key alone.
+    /// Creates a trust store that contains only this root key.
     pub fn of_root(root: &PublicKey) -> Self {
         Self { roots: vec![root.clone()], ..Self::default() }
     }
 
-    /// This controller key alone.
+    /// Creates a trust store that contains only this controller key.
     pub fn of_controller(key: &PublicKey) -> Self {
         Self { controller: vec![key.clone()], ..Self::default() }
     }
 
-    /// With the keyring in `envelope`, if a root key has signed it and it is newer than the one before. The same one again
-    /// changes nothing. Also for the stored one at a start: a root key that the gateway's file has revoked in the meantime
-    /// takes its keyring with it.
+    /// Returns a copy with the keyring in `envelope` applied, if a root key signed it and it is not older than the
+    /// current one.
+    ///
+    /// Applying the same keyring again changes nothing. The stored keyring also passes through here at startup, so it
+    /// is rejected if the local configuration has since revoked its root key.
     pub fn with_keyring(&self, envelope: Envelope) -> Result<Self, Refusal> {
         let keyring = Keyring::of(&self.verify(envelope, Kind::Keyring)?)?;
         let version = keyring.version;
@@ -105,17 +107,17 @@ impl Trust {
         }
     }
 
-    /// The version of the keyring in effect; 0: none.
+    /// Returns the version of the current keyring, or 0 if there is none.
     pub fn keyring_version(&self) -> u64 {
         self.keyring.as_ref().map_or(0, |keyring| keyring.version)
     }
 
-    /// The epoch of the keyring in effect: the only one whose assignments count.
+    /// Returns the epoch of the current keyring. Assignments of any other epoch are rejected.
     pub fn epoch(&self) -> u64 {
         self.keyring.as_ref().map_or(0, |keyring| keyring.epoch)
     }
 
-    /// The keys of `role`, revoked ones too.
+    /// Returns the keys of `role`, including revoked ones.
     pub fn keys(&self, role: Role) -> impl Iterator<Item = &PublicKey> {
         let added = self.keyring.as_ref().map(|keyring| match role {
             Role::Root => &[],
@@ -130,13 +132,14 @@ impl Trust {
         own.iter().chain(added.unwrap_or_default())
     }
 
-    /// Whether the key `id` is no longer trusted.
     pub fn is_revoked(&self, id: KeyId) -> bool {
         self.revoked.contains(&id) || self.keyring.as_ref().is_some_and(|keyring| keyring.revoked.contains(&id))
     }
 
-    /// The payload, if one key that may sign a `kind` has signed it. The id beside a signature is a hint (DSSE
-    /// protocol.md, KEYID): it only chooses the keys to try. Without one all are tried.
+    /// Returns the payload if a key that may sign `kind` has signed it.
+    ///
+    /// A signature's key ID is only a hint that selects the keys to try (DSSE protocol.md, KEYID). Without an ID, all
+    /// keys are tried.
     pub fn verify(&self, envelope: Envelope, kind: Kind) -> Result<Verified, Refusal> {
         if envelope.kind() != Some(kind) {
             let found = envelope.payload_type().chars().take(ECHO_MAX).collect();
@@ -177,7 +180,7 @@ impl Trust {
                 failure = failure.max(Failure::Wrong(key.id()));
             }
         }
-        // Only to say what is wrong with it.
+        // Verification has failed. This lookup only makes the error more specific.
         if let Some(Some(id)) = hint
             && failure == Failure::Unknown
         {
@@ -192,7 +195,7 @@ impl Trust {
     }
 }
 
-/// What is wrong with one signature; of several the greatest is told: it is closest to a good one.
+/// The reason why one signature is invalid, ordered by how close it is to being valid. The closest one is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Failure {
     Unknown,

@@ -1,4 +1,4 @@
-//! CONNECT: a new session, one resumed, or a refusal (MQTT 5.0 §3.1, §3.2). [pure]
+//! Handles CONNECT: starts or resumes a session, or rejects the client (MQTT 5.0 §3.1, §3.2). [pure]
 
 use std::sync::Arc;
 
@@ -19,16 +19,17 @@ use crate::topic::Filter;
 use tidegate_common::event::topic;
 
 impl Broker {
-    /// CONNECT came on a new connection. The reply is CONNACK, after which the connection counts, or is closed.
+    /// Handles CONNECT on a new connection. The reply is a CONNACK, after which the connection is either established or
+    /// closed.
     pub fn connect(&mut self, now: Millis, connection: ConnectionId, connect: Connect, who: Who) -> Reaction {
         let mut reaction = Reaction::default();
         self.happen(now, &mut reaction);
         let version = connect.version;
         if let Err((reason, why)) = self.welcome(now, connection, connect, who, &mut reaction) {
             let reason = match (reason, version) {
-                // 3.1.1 has no code for these: 3, server unavailable.
+                // MQTT 3.1.1 has no such code. Use return code 3, server unavailable.
                 (Reason::QUOTA_EXCEEDED, Version::V311) => Reason::SERVER_UNAVAILABLE,
-                // 5, not authorized.
+                // Use return code 5, not authorized.
                 (Reason::TOPIC_NAME_INVALID | Reason::PACKET_TOO_LARGE, Version::V311) => Reason::NOT_AUTHORIZED,
                 (reason, _) => reason,
             };
@@ -53,10 +54,10 @@ impl Broker {
         check(&connect, &who, reaction)?;
         let (client_id, assigned) = self.client_id(&connect, id, &who.owner);
         let known = self.slot_of_client(&who.owner, &client_id);
-        // The same client before it had a credential. What is in that session can be anybody's word, so it ends.
+        // The same client ID from before the client had a credential. Anyone could have used that session, so it ends.
         let nameless = if who.owner.is_empty() { None } else { self.slot_of_client("", &client_id) };
         if known.or(nameless).is_none() && !self.has_place(&who.owner) {
-            return Err((Reason::QUOTA_EXCEEDED, "as many sessions as there may be"));
+            return Err((Reason::QUOTA_EXCEEDED, "the session limit is reached"));
         }
         let mut will = connect.will.as_ref().map(will);
         if let Some(will) = &mut will {
@@ -64,7 +65,7 @@ impl Broker {
         }
         if !self.may_begin(known, connect.clean_start, (&client_id, &who.owner), will.as_deref()) {
             self.tell_limit_of(now, client_id.as_str().into(), Limited::Session, "", reaction);
-            return Err((Reason::QUOTA_EXCEEDED, "no room for the session or its will"));
+            return Err((Reason::QUOTA_EXCEEDED, "not enough memory for the session or its will"));
         }
         if let Some(slot) = nameless {
             self.take_over(now, slot, true, reaction);
@@ -110,12 +111,12 @@ impl Broker {
         session.connection.as_ref().map(|connection| connection.id)
     }
 
-    /// Whether a connection still has its session.
+    /// Returns `true` if the connection is still attached to its session.
     pub fn is_connected(&self, connection: ConnectionId) -> bool {
         self.connections.contains_key(&connection)
     }
 
-    /// The client id, and whether we made it.
+    /// Returns the client ID, and whether the broker assigned it.
     fn client_id(&mut self, connect: &Connect, id: ConnectionId, owner: &str) -> (String, bool) {
         if !connect.client_id.is_empty() {
             return (connect.client_id.clone(), false);
@@ -128,8 +129,8 @@ impl Broker {
         }
     }
 
-    /// The client has a session: ends the other connection [MQTT-3.1.4-3], and the session where it has to. Returns the
-    /// session that is left.
+    /// Closes the existing connection of a session [MQTT-3.1.4-3], and ends the session on a clean start. Returns the
+    /// session if it can be resumed.
     fn take_over(&mut self, now: Millis, slot: Slot, clean_start: bool, reaction: &mut Reaction) -> Option<Slot> {
         let session = self.sessions.get(slot)?;
         let id = session.id;
@@ -139,7 +140,7 @@ impl Broker {
             }
             self.detach(now, slot, true, reaction);
         }
-        // Gone if it was not to outlive its connection.
+        // The session is gone if it was not persistent.
         self.by_id.get(&id)?;
         if clean_start {
             self.end_session(now, slot, reaction);
@@ -188,7 +189,7 @@ impl Broker {
         session.connection = Some(link);
         let id = session.id;
         reaction.records.push(if expiry_s == 0 {
-            // It ends with this connection, and with the gateway: nothing of it is needed on disk any more.
+            // The session now ends with this connection or a restart, so nothing of it is needed on disk.
             session.persistent = false;
             self.ended.add(now, &session.client_id);
             Record::SessionEnded { session: id }
@@ -206,7 +207,7 @@ impl Broker {
             self.withdraw(now, slot, &*rules, reaction);
         }
         self.book(slot);
-        // The will of the last connection is not published any more [MQTT-3.1.3-9].
+        // The previous connection's will must not be published anymore [MQTT-3.1.3-9].
         self.set_will(slot, will, reaction);
     }
 
@@ -249,7 +250,7 @@ impl Broker {
             reaction.unpromised.push(Record::Session(Box::new(session.state())));
         }
         let name = session.name();
-        let slot = self.sessions.insert(session).ok_or((Reason::QUOTA_EXCEEDED, "no place for a session"))?;
+        let slot = self.sessions.insert(session).ok_or((Reason::QUOTA_EXCEEDED, "the session table is full"))?;
         self.owners.began(&name.0);
         self.clients.insert(name, slot);
         self.by_id.insert(id, slot);
@@ -257,7 +258,7 @@ impl Broker {
         Ok(slot)
     }
 
-    /// What the client has to know of our limits (MQTT 5.0 §3.2.2.3).
+    /// Adds the broker's limits to a CONNACK (MQTT 5.0 §3.2.2.3).
     fn announce(&self, connect: &Connect, expiry_s: u32, assigned: Option<String>, connack: &mut Connack) {
         let limits = &self.limits;
         connack.session_expiry_s = (connect.session_expiry_s.unwrap_or(0) != expiry_s).then_some(expiry_s);
@@ -265,22 +266,23 @@ impl Broker {
         connack.maximum_packet_size = Some(limits.max_packet);
         connack.assigned_client_id = assigned;
         connack.topic_alias_maximum = (limits.topic_alias_max > 0).then_some(limits.topic_alias_max);
-        // None at all is longer than any. 3.1.1 cannot be told: there the client's is taken as it is.
+        // A keep alive of 0 is infinite, so it exceeds any limit. MQTT 3.1.1 has no server keep alive: there the
+        // client's value applies.
         let too_long = connect.keep_alive_s == 0 || connect.keep_alive_s > limits.keep_alive_max_s;
         connack.server_keep_alive_s = too_long.then_some(limits.keep_alive_max_s);
     }
 }
 
-/// What is wrong with a CONNECT in itself, and for this identity.
+/// Validates a CONNECT packet, including whether the identity may publish its will.
 fn check(connect: &Connect, who: &Who, reaction: &mut Reaction) -> Result<(), (Reason, &'static str)> {
     if connect.authentication_method.is_some() {
-        return Err((Reason::BAD_AUTHENTICATION_METHOD, "enhanced authentication is not offered"));
+        return Err((Reason::BAD_AUTHENTICATION_METHOD, "enhanced authentication is not supported"));
     }
     if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
         return Err((Reason::CLIENT_ID_NOT_VALID, "client id too long"));
     }
     if connect.client_id.is_empty() && !connect.clean_start && connect.version == Version::V311 {
-        return Err((Reason::CLIENT_ID_NOT_VALID, "no client id for a session that is kept")); // [MQTT-3.1.3-8]
+        return Err((Reason::CLIENT_ID_NOT_VALID, "a persistent session requires a client id")); // [MQTT-3.1.3-8]
     }
     match &connect.will {
         Some(will) if will.message.topic.starts_with('$') => {

@@ -1,75 +1,75 @@
-//! What the broker counts, for `$SYS` and for metrics. [pure]
+//! Broker statistics for `$SYS` topics and metrics. [pure]
 
 use std::sync::Arc;
 
 use super::Broker;
 use super::session::Session;
 
-/// Gauges of now, and counters since the start.
+/// A snapshot of the broker's gauges, and its counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    // Now.
+    // Gauges.
     pub connections: usize,
     pub sessions: usize,
     pub subscriptions: usize,
     pub shared_subscriptions: usize,
     pub retained: usize,
     pub retained_bytes: usize,
-    /// Messages that wait in sessions, under way ones included.
+    /// Number of messages queued in all sessions, including those in flight.
     pub queued: usize,
     pub queued_bytes: usize,
-    /// Those of them that count against `max_total_bytes`: all of absent clients, of others what is beyond their share.
+    /// Queued bytes that count against `max_total_bytes`: everything for offline clients, and the excess over the
+    /// guaranteed share for online ones.
     pub pot_bytes: usize,
-    /// What sessions hold besides messages, beyond what each has for itself.
+    /// Bytes of session state other than messages, beyond each session's guaranteed share.
     pub held_bytes: usize,
-    // Since the start.
-    /// PUBLISH packets from clients, and their payload bytes.
+    // Counters since startup.
+    /// Number of PUBLISH packets received from clients. `received_bytes` counts their payloads.
     pub received: u64,
     pub received_bytes: u64,
-    /// PUBLISH packets to clients, and their payload bytes.
+    /// Number of PUBLISH packets sent to clients. `sent_bytes` counts their payloads.
     pub sent: u64,
     pub sent_bytes: u64,
-    /// Wills published.
+    /// Number of will messages published.
     pub wills: u64,
     pub sessions_expired: u64,
-    /// Sessions of absent clients that were ended for new ones.
+    /// Number of offline sessions evicted to make room for new ones.
     pub sessions_evicted: u64,
     pub dropped: Dropped,
 }
 
-/// Messages that did not reach a subscriber, or were not taken, by reason. Counted once per subscriber.
+/// Counts of dropped or rejected messages, by reason. A message counts once per subscriber.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Dropped {
-    /// QoS 0 that a slow client did not take in time.
+    /// QoS 0 messages dropped because the client read too slowly.
     pub slow: u64,
-    /// QoS 1 and 2 beyond what may wait in the session.
+    /// QoS 1 and 2 messages dropped because the session's queue was full.
     pub full: u64,
-    /// QoS 1 and 2 beyond what may wait in all sessions together: of those that had the most, or of absent ones that were ended for
-    /// something new.
+    /// QoS 1 and 2 messages evicted from the largest queues by the global limit, or lost with an evicted offline
+    /// session.
     pub total: u64,
-    /// Expired before delivery.
+    /// Messages that expired before delivery.
     pub expired: u64,
-    /// Larger than the client takes.
+    /// Messages larger than the subscriber's maximum packet size.
     pub too_large: u64,
-    /// Not allowed to its publisher, or a topic that begins with `$`.
+    /// Messages denied because the publisher lacks permission or the topic starts with `$`.
     pub not_allowed: u64,
-    /// Not retained, because there are as many retained messages or bytes as may be.
+    /// Messages not retained because the count or byte limit for retained messages was reached.
     pub not_retained: u64,
 }
 
-/// A client that has a session.
+/// The status of one client that has a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Client {
-    /// Its name: that of its credential, or its client id where it shows none.
+    /// The name of the client's identity, or its client ID if it is anonymous.
     pub name: Arc<str>,
-    /// Whether it has a connection.
     pub connected: bool,
-    /// Messages that wait for it.
+    /// Number of QoS 1 and 2 messages queued for the client.
     pub queued: usize,
 }
 
 impl Broker {
-    /// The first `most` clients.
+    /// Returns the status of up to `most` clients.
     pub fn clients(&self, most: usize) -> Vec<Client> {
         let client = |session: &Session| Client {
             name: if session.owner.is_empty() { session.client_id.clone() } else { session.owner.clone() },
@@ -79,7 +79,6 @@ impl Broker {
         self.sessions.from(0).take(most).map(|(_, session)| client(session)).collect()
     }
 
-    /// As of now.
     pub fn counts(&self) -> Counts {
         Counts {
             connections: self.connections.len(),

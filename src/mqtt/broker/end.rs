@@ -1,4 +1,4 @@
-//! The ends of connections and sessions, and what happens by itself as time passes. [pure]
+//! Handles closed connections, the end of sessions, timers, and messages that the gateway itself publishes. [pure]
 
 use super::pot::Booked;
 use super::record::{Message, Millis, Record};
@@ -8,15 +8,16 @@ use crate::topic::Filter;
 use tidegate_common::event::topic;
 
 impl Broker {
-    /// The connection is gone, whatever the cause. Its will is published unless DISCONNECT came: also when it is the
-    /// gateway that stops (MQTT 5.0 §3.1.2.5).
+    /// Handles a closed connection. Publishes its will unless the client sent DISCONNECT, even if the gateway is
+    /// shutting down (MQTT 5.0 §3.1.2.5).
     pub fn closed(&mut self, now: Millis, connection: ConnectionId) -> Reaction {
         let reaction = self.left(now, connection);
         self.past.remove(&connection);
         reaction
     }
 
-    /// The same while the shell still stores what came on the connection: [`Self::stored`] may follow, and then [`Self::closed`].
+    /// Handles a closed connection whose messages are still being stored. Calls to [`Self::stored`] may follow, and
+    /// then [`Self::closed`].
     pub fn left(&mut self, now: Millis, connection: ConnectionId) -> Reaction {
         let mut reaction = Reaction::default();
         if let Some(&slot) = self.connections.get(&connection) {
@@ -25,12 +26,14 @@ impl Broker {
         reaction
     }
 
-    /// Records of a reaction to what this connection said were not taken: nothing more is answered on it, neither what they
-    /// promise nor what the shell still stores. It must end; its client asks again. `connects`: CONNECT was what it said.
+    /// Handles the journal's rejection of records that this connection caused.
+    ///
+    /// No further replies are sent, neither for those records nor for messages still being stored. The caller must
+    /// close the connection, and the client retries. `connects` is `true` if the records came from CONNECT.
     pub fn unkept(&mut self, connection: ConnectionId, connects: bool) {
         let Some(&slot) = self.connections.get(&connection) else { return };
         if connects && self.begun == Some(slot) {
-            // CONNECT was refused with it: nothing of the session has ever been promised, and its will is not due.
+            // The CONNECT fails, so the session was never confirmed and its will must not be published.
             self.connections.remove(&connection);
             self.remove_session(slot);
             return;
@@ -41,19 +44,21 @@ impl Broker {
         }
     }
 
-    /// The gateway stops: all connections end, and nobody is there to take what was meant for others.
+    /// Marks the broker as shutting down. All connections are about to close, so messages of shared subscriptions are
+    /// no longer reassigned.
     pub fn stop(&mut self) {
         self.stopping = true;
     }
 
-    /// What is due by now: expiry of sessions and retained messages, wills. To be called at [`Self::next_deadline`].
+    /// Expires sessions and retained messages, and publishes delayed wills that are due. Call it at
+    /// [`Self::next_deadline`].
     pub fn tick(&mut self, now: Millis) -> Reaction {
         let mut reaction = Reaction::default();
         self.happen(now, &mut reaction);
         reaction
     }
 
-    /// When [`Self::tick`] has something to do.
+    /// Returns the time at which [`Self::tick`] must be called next.
     pub fn next_deadline(&self) -> Option<Millis> {
         self.due.first().map(|(at, _)| *at)
     }
@@ -79,7 +84,8 @@ impl Broker {
         }
     }
 
-    /// Takes the connection off its session, which ends too or waits to be resumed. `is_back`: another one takes its place.
+    /// Detaches the connection from its session, which then ends or waits to be resumed. `is_back` means that a new
+    /// connection is taking over.
     pub(super) fn detach(&mut self, now: Millis, slot: Slot, is_back: bool, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let stored: Vec<_> = session.inbound.stored().filter(|_| session.persistent).collect();
@@ -111,7 +117,7 @@ impl Broker {
         self.delay_will(now, slot, reaction);
     }
 
-    /// From now on the session waits to be resumed (MQTT 5.0 §3.1.2.11.2).
+    /// Marks the session as offline and starts its expiry timer (MQTT 5.0 §3.1.2.11.2).
     pub(super) fn start_expiry(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let expiry_s = session.expiry_s;
@@ -124,7 +130,7 @@ impl Broker {
         self.set_absent(slot, Some(now));
     }
 
-    /// The session is over. Its will does not outlive it [MQTT-3.1.3-9].
+    /// Ends a session, publishing its pending will first [MQTT-3.1.3-9].
     pub(super) fn end_session(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
         self.publish_will(now, slot, reaction);
         let Some(mut session) = self.remove_session(slot) else { return };
@@ -135,7 +141,7 @@ impl Broker {
         }
     }
 
-    /// Takes a session out of everything.
+    /// Removes a session from all indexes, timers and usage totals.
     pub(super) fn remove_session(&mut self, slot: Slot) -> Option<Box<Session>> {
         let session = self.sessions.remove(slot)?;
         let filters = session.subscriptions.iter().filter_map(|(filter, _)| Filter::parse(filter).ok());
@@ -155,16 +161,17 @@ impl Broker {
         Some(session)
     }
 
-    /// Publishes a message of the gateway's own: to local subscribers, and retained where it says so; `keep`: on disk
-    /// too, else only in memory. It does not go upstream. One on a topic that nobody may publish to, which can come from
-    /// a bridge, is dropped and counted.
+    /// Publishes a message from the gateway or a bridge to local subscribers only.
+    ///
+    /// A retained message is written to disk if `keep` is set, and otherwise stays in memory. A message with an invalid
+    /// topic name, which a bridge can deliver, is dropped and counted.
     pub fn publish_own(&mut self, now: Millis, source: Source, mut message: Message, keep: bool) -> Reaction {
         let mut reaction = Reaction::default();
         if topic::check_name(&message.topic).is_err() {
             self.counts.dropped.not_allowed += 1;
             return reaction;
         }
-        // What another broker says is left of its time counts from now (MQTT 5.0 §3.3.2.3.3).
+        // The remaining expiry interval reported by another broker counts from now (MQTT 5.0 §3.3.2.3.3).
         let expiry_s = message.properties.as_ref().and_then(|p| p.message_expiry_s);
         message.expires_at = message.expires_at.or(expiry_s.map(|s| now + u64::from(s) * 1000));
         let message = std::sync::Arc::new(message);
@@ -177,7 +184,7 @@ impl Broker {
         reaction
     }
 
-    /// Retains a message of the gateway's own, in memory only, without a word to subscribers.
+    /// Retains a message from the gateway in memory, without delivering it to current subscribers.
     pub fn retain_own(&mut self, message: Message) -> Reaction {
         let mut reaction = Reaction::default();
         self.retain(None, &std::sync::Arc::new(message), false, &mut reaction);

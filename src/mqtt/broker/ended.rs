@@ -1,18 +1,20 @@
-//! Clients whose kept session ended a short while ago: that may not be on disk yet. [pure]
+//! Tracks persistent sessions that ended so recently that the end may not be on disk yet. [pure]
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::record::Millis;
 
-/// After this time a record counts as on disk; a disk that hangs for longer answers nobody anyway.
+/// Time after which a record is assumed to be on disk. If the disk stalls for longer, no client gets replies anyway.
 const RECENT_MS: Millis = 600_000;
 
-/// Most clients that are remembered; then the oldest go. One megabyte or so.
+/// Maximum number of remembered clients, about one megabyte. The oldest are forgotten first.
 const ENDED_MAX: usize = 10_000;
 
-/// A CONNACK without records is sent at once. To a client of these it must wait: if a power cut brought the ended
-/// session back, the client, which was told that there is none, would take it for its new one.
+/// Clients whose persistent session ended recently, and whose CONNACK must therefore wait for a journal sync.
+///
+/// A CONNACK without records is normally sent immediately. But a power failure could bring the ended session back, and
+/// the client would mistake it for its new one.
 #[derive(Debug, Default)]
 pub(super) struct Ended {
     at: HashMap<Arc<str>, Millis>,

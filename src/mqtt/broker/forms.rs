@@ -1,26 +1,28 @@
-//! Bounds how many subscriptions one message can match, without a bound on their number. [pure]
+//! Bounds how many subscriptions one message can match, without limiting the number of subscriptions. [pure]
 //!
-//! The form of a filter says where its wildcards are. For each form there is exactly one filter that matches a given topic: of all
-//! filters like `tele/{device}/+`, only `tele/lamp/+` matches `tele/lamp/state`. So a client with 20,000 filters of one form costs a
-//! message as little as a client with one filter. Only many different forms make messages expensive.
+//! The *form* of a filter is the position of its wildcards. At most one filter of each form matches a given topic: of
+//! all filters like `tele/{device}/+`, only `tele/lamp/+` matches `tele/lamp/state`. Routing a message to a client with
+//! 20,000 filters of one form is therefore as cheap as with one filter. Only many different forms make routing
+//! expensive.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::topic::Filter;
 use tidegate_common::event::topic::TOPIC_LEVELS_MAX;
 
-/// A filter counts once for each of these levels that it begins: every level can be a node that a message has to visit.
+/// A filter counts as one match per this many levels, rounded up, because each level can be a tree node that routing
+/// must visit.
 const LEVELS_PER_MATCH: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Form {
-    /// Bit n is set where level n is `+`.
+    /// Bit n is set if level n of the filter is `+`.
     plus: u128,
-    /// Hash of the group's name, for a shared subscription: each group gets a copy of the message. 0: not shared.
+    /// Hash of the share name, or 0 if the subscription is not shared. Each group gets its own copy of a message.
     group: u64,
-    /// Levels before the `#`.
+    /// Number of levels before the `#`, if the filter has one.
     before_hash: Option<u8>,
-    /// What it counts.
+    /// The cost of this form against the match limit.
     matches: u8,
 }
 
@@ -49,7 +51,7 @@ impl Form {
         Self { plus, group: filter.group().map_or(0, hash), before_hash, matches: cost(levels) }
     }
 
-    /// The one filter of this form that can match a topic with these levels.
+    /// Returns the only filter of this form that matches the topic levels, if there is one.
     fn filter(&self, topic: &[&str]) -> Option<String> {
         let named = self.before_hash.map_or(topic.len(), usize::from);
         let is_plus = |level: usize| self.plus.checked_shr(level as u32).is_some_and(|bits| bits & 1 == 1);
@@ -64,20 +66,20 @@ impl Form {
     }
 }
 
-/// The forms of a session's filters.
+/// The distinct wildcard forms among a session's topic filters.
 #[derive(Debug, Default)]
 pub(super) struct Forms {
-    /// Each with the number of filters that have it. Most sessions have one to three.
+    /// Each form with the number of filters that have it. Most sessions have one to three forms.
     each: Vec<(Form, u32)>,
 }
 
 impl Forms {
-    /// How many of the session's subscriptions a message can match at most, whatever its topic is.
+    /// Returns an upper bound on how many of the session's subscriptions a single message can match.
     pub fn matches(&self) -> usize {
         self.each.iter().map(|(form, _)| usize::from(form.matches)).sum()
     }
 
-    /// By how much that grows with one more filter.
+    /// Returns by how much adding `filter` would increase [`Self::matches`].
     pub fn more(&self, filter: Filter<'_>) -> usize {
         let form = Form::of(filter);
         if self.each.iter().any(|(known, _)| *known == form) { 0 } else { form.matches.into() }
@@ -101,7 +103,7 @@ impl Forms {
         }
     }
 
-    /// The filters of these forms that match a topic, whether the session has them or not; no shared ones.
+    /// Returns the non-shared filters of these forms that match `topic`, whether or not the session subscribes to them.
     pub fn filters(&self, topic: &str) -> Vec<String> {
         let levels: Vec<&str> = topic.split('/').collect();
         self.each.iter().filter_map(|(form, _)| form.filter(&levels)).collect()

@@ -1,17 +1,20 @@
-//! Messages with QoS 1 that local subscribers have although they could not be stored: they come again. [pure]
+//! Tracks QoS 1 messages that reached local subscribers but were not stored, so that a retransmission is not delivered
+//! twice. [pure]
 
 use std::collections::{HashMap, VecDeque};
 
 use super::ClientName;
 use crate::packet::PacketId;
 
-/// Most messages that are remembered; then the oldest go, and subscribers get one twice. Three megabytes or so.
+/// Maximum number of remembered messages, about three megabytes. Beyond that the oldest are forgotten, and subscribers
+/// may get a duplicate.
 const HANDED_MAX: usize = 20_000;
 
-/// By client, for its session may end with the connection and the message comes again all the same.
+/// Messages that were delivered but not stored. Keyed by client rather than session, because the client retransmits
+/// even if its session ended with the connection.
 #[derive(Debug, Default)]
 pub(super) struct Handed {
-    /// The digest, and when it was noted.
+    /// The digest and insertion number of each message.
     of: HashMap<(ClientName, PacketId), (u64, u64)>,
     order: VecDeque<(u64, (ClientName, PacketId))>,
     notes: u64,
@@ -31,7 +34,7 @@ impl Handed {
         }
     }
 
-    /// Whether this is one of them, which comes again; it is forgotten.
+    /// Removes the entry for `packet_id`, and returns `true` if its digest shows that this message is a retransmission.
     pub fn take(&mut self, client: &ClientName, packet_id: PacketId, digest: u64) -> bool {
         if self.of.is_empty() {
             return false;

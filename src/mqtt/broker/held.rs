@@ -1,7 +1,8 @@
-//! What sessions hold besides the messages that wait: names, filters, wills, exchanges of QoS 2, topic aliases. [pure]
+//! Limits the memory of session state other than queued messages: names, filters, wills, QoS 2 exchanges and topic
+//! aliases. [pure]
 //!
-//! Each session has a share for itself, which nobody can take from it. What all of them have beyond that is bounded, and looked
-//! at before it grows: so memory and journal have room for whatever is granted, and what makes less of it is always possible.
+//! Each session has a guaranteed share. Usage beyond that comes from a common limit, which is checked before the state
+//! grows. Memory and journal therefore have room for everything that was granted, and shrinking is always allowed.
 
 use std::sync::Arc;
 
@@ -11,53 +12,51 @@ use super::session::{Session, Slot, Will};
 use super::{Broker, Notice, Reaction};
 use tidegate_common::sys::fair_share::FairShare;
 
-/// What a session costs besides its names: on disk. In memory it is some 500 bytes more, which `max_sessions` bounds.
+/// Fixed size of a session on disk, excluding its names. In memory it takes about 500 bytes more, bounded by
+/// `max_sessions`.
 const RECORD_BYTES: usize = 64;
 
-/// What a subscription costs besides its text and its levels: its places in the session, in the tree, and in the search for
-/// retained messages.
+/// Fixed memory overhead of a subscription in bytes: its entries in the session, the subscription tree and the retained
+/// message search.
 const SUBSCRIPTION_BYTES: usize = 300;
 
-/// What a level of a filter costs besides its text: a node of the tree (measured: 79 bytes where no other filter shares it).
+/// Memory overhead of one filter level in bytes: a tree node, measured at 79 bytes if no other filter shares it.
 const LEVEL_BYTES: usize = 80;
 
-/// A filter is kept by the session, by the tree, and by the search for retained messages.
+/// Number of copies of a filter's text: one each in the session, the subscription tree and the retained message search.
 const FILTER_COPIES: usize = 3;
 
-/// What a topic alias costs besides its topic.
+/// Memory overhead of a topic alias in bytes, excluding its topic.
 const ALIAS_BYTES: usize = 32;
 
 /// Share of the common memory that the sessions of one identity may use. Anonymous clients count as one identity.
 const IDENTITY_SHARE: FairShare = FairShare(3);
 
-/// That a limit was reached is said this often at most.
+/// Minimum interval between two log notices about the same limit.
 const TELL_AFTER_MS: Millis = 60_000;
 
-/// Most characters of a topic or filter in the log.
+/// Maximum number of characters of a topic or filter in a log line.
 const NAME_CHARS_MAX: usize = 256;
 
-/// What a client was refused because a limit was reached.
+/// The kind of request that was rejected because a limit was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limited {
-    /// A session, or its will.
+    /// A new session or its will would exceed the memory limit.
     Session,
-    /// A subscription: no memory is left for it.
+    /// A subscription would exceed the memory limit.
     Subscription,
-    /// A subscription: too many of its identity could match one message.
+    /// A subscription would let one message match too many subscriptions of the same identity.
     Overlap,
-    /// A message with QoS 2.
+    /// The state of a QoS 2 exchange would exceed the memory limit.
     ExactlyOnce,
-    /// A topic alias.
     Alias,
-    /// A retained message.
     Retained,
 }
 
 impl Limited {
-    /// How many there are.
     pub const COUNT: usize = Self::Retained as usize + 1;
 
-    /// Name for people.
+    /// Returns a human-readable name of the rejected item.
     pub fn name(self) -> &'static str {
         match self {
             Self::Session => "session or will",
@@ -68,7 +67,7 @@ impl Limited {
         }
     }
 
-    /// The configuration key that allows more.
+    /// Returns the configuration key that raises this limit.
     pub fn key(self) -> &'static str {
         match self {
             Self::Session | Self::Subscription | Self::ExactlyOnce | Self::Alias => "mqtt.max_state_bytes",
@@ -78,23 +77,23 @@ impl Limited {
     }
 }
 
-/// A bound on something that sessions hold.
+/// A memory limit made of a guaranteed share per session and a common pool.
 #[derive(Clone, Copy, Debug)]
 pub struct Share {
-    /// So much each may have whatever the others do.
+    /// Bytes guaranteed to each session.
     pub own: usize,
-    /// So much all of them may have beyond that.
+    /// Bytes that all sessions together may use beyond their guaranteed shares.
     pub shared: usize,
 }
 
 impl Share {
-    /// What counts of it against what all share.
+    /// Returns the part of a session's usage that counts against the common pool.
     pub(super) fn charge(self, held: usize) -> usize {
         held.saturating_sub(self.own)
     }
 
-    /// Whether a session that has `old` may have `new`, where all have `charged` beyond their own, and `by_owner` of that is its
-    /// identity's.
+    /// Returns `true` if a session may grow from `old` to `new` bytes. `charged` is the total usage of the common pool,
+    /// and `by_owner` the part used by the session's identity.
     fn allows(self, charged: usize, by_owner: usize, old: usize, new: usize) -> bool {
         let left = self.shared.saturating_sub(charged);
         let (old, new) = (self.charge(old), self.charge(new));
@@ -102,7 +101,7 @@ impl Share {
     }
 }
 
-/// Bytes that a session holds in memory; on disk it is not more.
+/// Returns the memory used by a session's state in bytes, which is also an upper bound for its size on disk.
 pub(super) fn of(session: &Session) -> usize {
     let aliases = session.connection.as_ref().map_or(0, |connection| connection.alias_bytes);
     names(&session.client_id, &session.owner)
@@ -114,12 +113,11 @@ pub(super) fn of(session: &Session) -> usize {
         + aliases
 }
 
-/// Bytes of one subscription. `text`: the whole filter.
+/// Returns the memory used by one subscription. `text` is the complete filter.
 pub(super) fn subscription_bytes(text: &str, levels: usize) -> usize {
     FILTER_COPIES * text.len() + LEVEL_BYTES * levels + SUBSCRIPTION_BYTES
 }
 
-/// What a topic alias costs.
 pub(super) fn alias_bytes(topic: &str) -> usize {
     ALIAS_BYTES + topic.len()
 }
@@ -129,15 +127,15 @@ fn names(client_id: &str, owner: &str) -> usize {
 }
 
 impl Broker {
-    /// Whether a session may hold so many more bytes.
+    /// Returns `true` if the session's state may grow by `more` bytes.
     pub(super) fn may_hold(&self, slot: Slot, more: usize) -> bool {
         let Some(session) = self.sessions.get(slot) else { return false };
         let old = session.booked.held;
         self.limits.held_bytes.allows(self.pot.held, self.owners.held(&session.owner), old, old + more)
     }
 
-    /// Whether a client may have a session with this will, in place of the one that it has or going on with it. To go on with the
-    /// will that it has, a smaller one or none is always possible.
+    /// Returns `true` if there is enough memory to start or resume a session with this will. Resuming with an equal or
+    /// smaller will always succeeds.
     pub(super) fn may_begin(
         &self,
         known: Option<Slot>,
@@ -152,7 +150,7 @@ impl Broker {
         self.limits.held_bytes.allows(self.pot.held, self.owners.held(names_of.1), old, new)
     }
 
-    /// Tells the operator, once in a while for each kind of thing, that a client was refused something because of a limit.
+    /// Emits a notice that a limit rejected a client's request, at most once a minute per kind of limit.
     pub(super) fn tell_limit(&mut self, now: Millis, slot: Slot, what: Limited, name: &str, reaction: &mut Reaction) {
         if let Some(client_id) = self.sessions.get(slot).map(|session| session.client_id.clone()) {
             self.tell_limit_of(now, client_id, what, name, reaction);

@@ -1,4 +1,4 @@
-//! Messages of one client that are not answered yet, and the QoS 2 receiver (MQTT 5.0 §4.3.3). [pure]
+//! Tracks a client's unacknowledged PUBLISH packets, and implements the QoS 2 receiver (MQTT 5.0 §4.3.3). [pure]
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,54 +7,56 @@ use super::Unstored;
 use super::record::{Intent, Message};
 use crate::packet::{PacketId, QoS};
 
-/// How far a PUBLISH has come.
+/// The processing state of an incoming PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// QoS 2 that a lost connection or a crash left before it was stored: sent again, it keeps its name.
+    /// A QoS 2 message interrupted by a disconnect or crash before it was stored. A retransmission keeps its event ID.
     Intended,
-    /// The shell stores it.
+    /// The caller is storing the message.
     Storing,
-    /// It is stored, and those before it are not yet answered.
+    /// The message is stored, and waits until earlier messages are acknowledged.
     Stored,
-    /// The same, refused.
+    /// The message was rejected, and the reply waits until earlier messages are acknowledged.
     Refused(Unstored),
-    /// QoS 2: PUBREC is given, PUBREL not come.
+    /// PUBREC was sent for a QoS 2 message, and PUBREL has not arrived yet.
     Received,
 }
 
-/// A PUBLISH with a packet id.
+/// The state of one incoming QoS 1 or 2 message.
 #[derive(Debug)]
 pub(super) struct Incoming {
     pub packet_id: PacketId,
     pub qos: QoS,
     pub stage: Stage,
-    /// See [`super::record::digest`].
+    /// Hash of the message, used to recognize a retransmission. See [`super::record::digest`].
     pub digest: u64,
-    /// QoS 2: its name in the outbox. `None`: it never got as far.
+    /// The number in a QoS 2 message's event ID, or `None` if it has not been given one.
     pub name: Option<u64>,
-    /// It had its name before this connection: the outbox may have it, though nobody heard of it.
+    /// The event ID dates from an earlier connection, so the outbox may already have the message.
     pub again: bool,
-    /// The outbox has it, but nobody could be answered: only that is left to do when it comes again.
+    /// The outbox has the message but the client was not acknowledged, so a retransmission only needs the reply.
     pub upstream: bool,
-    /// QoS 2 until it is stored: handed to subscribers then. `None` also where it is acknowledged and dropped.
+    /// A QoS 2 message that is delivered to subscribers once it is stored. `None` if it is acknowledged but dropped.
     pub message: Option<Arc<Message>>,
 }
 
-/// What one costs in memory; on disk it is less.
+/// Memory used by one incoming message's state in bytes. Its record on disk is smaller.
 pub(super) const INCOMING_BYTES: usize = size_of::<Incoming>();
 
-/// Room for so many stays when all are done: a burst does not cost for as long as its connection lasts.
+/// Capacity that the queues shrink to when empty, so that a burst does not hold memory for the rest of the connection.
 const KEPT: usize = 16;
 
-/// All of a session. Bounded by the memory that the shell has for what is not answered; QoS 2 that is not released by
-/// [`UNRELEASED_FACTOR`](super::UNRELEASED_FACTOR), and in 5.0 by the receive maximum.
+/// The incoming QoS 1 and 2 messages of one session.
+///
+/// Unacknowledged messages are bounded by the caller's memory budget. Unreleased QoS 2 messages are bounded by
+/// [`UNRELEASED_FACTOR`](super::UNRELEASED_FACTOR), and in MQTT 5.0 by the receive maximum.
 #[derive(Debug, Default)]
 pub(super) struct Inbound {
-    /// How many of them are QoS 2.
+    /// Number of QoS 2 entries in `all`.
     exactly_once: usize,
-    /// Sorted by packet id. Clients count them up and get answers in order, so that most changes are at the ends.
+    /// Sorted by packet ID. Clients increment IDs and are acknowledged in order, so most changes happen at either end.
     all: VecDeque<Incoming>,
-    /// In order of arrival.
+    /// Packet IDs that await an acknowledgment, in order of arrival.
     unanswered: VecDeque<PacketId>,
 }
 
@@ -70,12 +72,12 @@ impl Inbound {
         self.all.len()
     }
 
-    /// How many are to be answered.
+    /// Returns the number of messages that await an acknowledgment.
     pub fn unanswered(&self) -> usize {
         self.unanswered.len()
     }
 
-    /// How many are QoS 2.
+    /// Returns the number of QoS 2 messages.
     pub fn exactly_once(&self) -> usize {
         self.exactly_once
     }
@@ -89,7 +91,7 @@ impl Inbound {
         self.all.get_mut(at)
     }
 
-    /// Adds one, or puts it in the place of the one with its id.
+    /// Inserts a message, replacing any with the same packet ID.
     pub fn put(&mut self, incoming: Incoming) {
         self.exactly_once += usize::from(incoming.qos == QoS::ExactlyOnce);
         match self.at(incoming.packet_id) {
@@ -101,7 +103,7 @@ impl Inbound {
         }
     }
 
-    /// Adds one that is to be answered, after all others that are.
+    /// Inserts a message and queues its acknowledgment behind all pending ones.
     pub fn put_unanswered(&mut self, incoming: Incoming) {
         self.unanswered.push_back(incoming.packet_id);
         self.put(incoming);
@@ -118,12 +120,12 @@ impl Inbound {
         Some(incoming)
     }
 
-    /// The first that is to be answered, if it can be: not while the shell still stores it [MQTT-4.6.0-2],
+    /// Returns the next message to acknowledge, or `None` while the oldest one is still being stored [MQTT-4.6.0-2],
     /// [MQTT-4.6.0-3].
     pub fn next_answer(&mut self) -> Option<&mut Incoming> {
         loop {
             let id = *self.unanswered.front()?;
-            // It may be gone: PUBREL came before its PUBREC was repeated.
+            // The entry is gone if PUBREL arrived before the PUBREC was repeated.
             if let Ok(at) = self.at(id) {
                 if matches!(self.all.get(at)?.stage, Stage::Storing | Stage::Intended) {
                     return None;
@@ -135,14 +137,15 @@ impl Inbound {
         }
     }
 
-    /// One that was answered is to be answered again, after all others that are.
+    /// Queues a repeated acknowledgment for `id` behind all pending ones.
     pub fn answer_again(&mut self, id: PacketId) {
         if !self.unanswered.contains(&id) {
             self.unanswered.push_back(id);
         }
     }
 
-    /// The connection is gone: what is not answered will come again. QoS 2 keeps its name for that.
+    /// Forgets unacknowledged messages after a disconnect, since the client retransmits them. QoS 2 messages keep their
+    /// event IDs.
     pub fn disconnect(&mut self) {
         self.unanswered = VecDeque::new();
         self.all.retain_mut(|incoming| {
@@ -158,35 +161,36 @@ impl Inbound {
         }
     }
 
-    /// QoS 2 that has a name and is not answered, as it is on disk.
+    /// Returns the unacknowledged QoS 2 messages that have an event ID, as journal intents.
     pub fn intents(&self) -> impl Iterator<Item = Intent> {
         let intent =
             |i: &Incoming| Some(Intent { packet_id: i.packet_id, name: i.name?, digest: i.digest, stored: i.upstream });
         self.of_qos_2().filter(|i| i.stage != Stage::Received).filter_map(intent)
     }
 
-    /// QoS 2 with a name that the shell stores: the packet id, the name.
+    /// Returns the packet ID and event number of each QoS 2 message that is being stored.
     pub fn storing(&self) -> impl Iterator<Item = (PacketId, u64)> {
         self.of_qos_2().filter(|i| i.stage == Stage::Storing).filter_map(|i| Some((i.packet_id, i.name?)))
     }
 
-    /// QoS 2 with a name is stored, whether or not anybody can be answered. `true`: that is news.
+    /// Records that the outbox has this QoS 2 message, even if it cannot be acknowledged. Returns `false` if nothing
+    /// changed.
     pub fn put_upstream(&mut self, id: PacketId, name: u64) -> bool {
         let known = self.get_mut(id).filter(|i| i.name == Some(name) && i.stage != Stage::Received);
         known.is_some_and(|incoming| !std::mem::replace(&mut incoming.upstream, true))
     }
 
-    /// QoS 2 with a name that is stored, and waits for its turn to be answered.
+    /// Returns the packet ID and event number of each stored QoS 2 message that awaits its acknowledgment.
     pub fn stored(&self) -> impl Iterator<Item = (PacketId, u64)> {
         self.of_qos_2().filter(|i| i.stage == Stage::Stored).filter_map(|i| Some((i.packet_id, i.name?)))
     }
 
-    /// QoS 2 that is stored and not released: the packet id, the digest.
+    /// Returns the packet ID and digest of each QoS 2 message that awaits PUBREL.
     pub fn received(&self) -> impl Iterator<Item = (PacketId, u64)> {
         self.of_qos_2().filter(|i| i.stage == Stage::Received).map(|i| (i.packet_id, i.digest))
     }
 
-    /// QoS 1 that is not answered: the packet id, the digest.
+    /// Returns the packet ID and digest of each unacknowledged QoS 1 message.
     pub fn unanswered_qos_1(&self) -> impl Iterator<Item = (PacketId, u64)> {
         self.all.iter().filter(|i| i.qos == QoS::AtLeastOnce).map(|i| (i.packet_id, i.digest))
     }

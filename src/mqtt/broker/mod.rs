@@ -1,7 +1,7 @@
-//! The broker: sessions, subscriptions, retained messages, queues and wills of all clients, as one state machine. [pure]
+//! The MQTT broker as one state machine: sessions, subscriptions, retained messages, queues and wills. [pure]
 //!
-//! A method takes an input and the time, changes the state, and says in a [`Reaction`] what the shell must do:
-//! put records on disk, answer once they are there, wake other connections, close some. It never waits.
+//! Each method takes an input and the current time, updates the state, and returns [`BrokerEffects`]. The caller
+//! performs them: it writes records, replies once they are durable, and wakes or closes connections. No method blocks.
 
 mod connect;
 mod counts;
@@ -49,72 +49,80 @@ use super::packet::{Packet, PacketId, Reason};
 use super::topic::retained::Retained;
 use super::topic::subscriptions::Subscriptions;
 
-/// Most QoS 1 and 2 messages under way to one client, also where it takes more (MQTT 5.0 §4.9; 3.1.1 clients cannot
-/// say). Small, because all of them are sent again after a lost connection and are looked through at each answer; at
-/// 50 ms to and fro still 2,000 messages a second to each client.
+/// Maximum number of QoS 1 and 2 messages in flight to one client, even if its receive maximum is higher (MQTT 5.0
+/// §4.9).
+///
+/// MQTT 3.1.1 clients cannot declare a limit. The window is small because it is resent after a disconnect and scanned
+/// on every acknowledgment. At a round trip of 50 ms it still allows 2,000 messages per second per client.
 pub const WINDOW_MAX: u16 = 100;
 
-/// Most bytes of a client id: 3.1.1 §3.1.3.1 asks for 23 at least; ids are in records, logs and maps.
+/// Maximum length of a client ID in bytes. IDs appear in records, logs and maps. MQTT 3.1.1 §3.1.3.1 requires at least
+/// 23.
 pub const CLIENT_ID_BYTES_MAX: usize = 256;
 
-/// Most topics with an alias towards one client: they are searched one by one.
+/// Maximum number of outgoing topic aliases per client. Kept small because they are searched linearly.
 pub const ALIASES_OUT_MAX: u16 = 32;
 
-/// Most bytes of a topic that gets an alias, in either direction, or a retained message: such a topic stays in memory without a
-/// message that is counted. What goes upstream has no longer ones (`event::topic`).
+/// Maximum length in bytes of a topic that has an alias (in either direction) or a retained message.
+///
+/// Such a topic stays in memory without being counted as part of a message. Forwarded events have the same limit
+/// (`event::topic`).
 pub const KEPT_TOPIC_BYTES_MAX: usize = 1 << 10;
 
-/// Most bytes of a will, all of it: as many as a payload of 3.1.1 can have.
+/// Maximum total size of a will in bytes, equal to the largest will payload in MQTT 3.1.1.
 pub const WILL_BYTES_MAX: usize = 64 << 10;
 
-/// Most QoS 2 messages of one session that are not released, for each that may be under way. A client that releases what it sends
-/// has no more than those; what it lost with its state is forgotten by it and kept here for the session's time.
+/// Limits a session's unreleased QoS 2 messages, as a multiple of the receive maximum.
+///
+/// A client that releases its messages stays within the receive maximum. A client that loses its state never releases
+/// them, so they remain until the session ends.
 pub const UNRELEASED_FACTOR: usize = 10;
 
-/// A time that the gateway was off for which is longer than this does not end sessions: a clock that lost its battery may say
-/// any year, and would end all of them with everything that waits for them. If it was so long, sessions last that much
-/// longer, which harms nobody. Messages do expire by it: to deliver one after its time is worse than to lose it [MQTT-3.3.2-5].
+/// Gateway downtime above which the clock is distrusted and sessions are not expired.
+///
+/// A clock with a dead battery can show any year, which would end all sessions and drop their queues. If the downtime
+/// was real, sessions merely last longer. Messages still expire, because late delivery is worse than loss
+/// [MQTT-3.3.2-5].
 pub const AWAY_DOUBTED_MS: Millis = 31 * 86_400_000;
 
-/// One connection, for as long as it lasts. Never used twice in a process.
+/// Identifies one client connection. IDs are never reused within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnectionId(pub u64);
 
-/// What a client may do; decided by its identity.
+/// The topics that a client's identity may publish and subscribe to.
 pub trait Rules: Send + Sync + std::fmt::Debug {
-    /// Whether it may publish to this topic name.
     fn may_publish(&self, topic: &str) -> bool;
-    /// Whether it may subscribe to this filter (without `$share/group/`): everything that the filter can match must be
-    /// allowed, but for [`Limits::deny_subscribe`], which the broker leaves out.
+    /// Returns `true` if every topic that `filter` (without `$share/group/`) can match is allowed. Topics in
+    /// [`Limits::deny_subscribe`] are exempt, because the broker omits them.
     fn may_subscribe(&self, filter: &str) -> bool;
-    /// Whether this is still what the client may do: its credential was not changed, disabled or removed, and has not expired.
+    /// Returns `false` once the client's credential has been changed, disabled or removed, or has expired.
     fn is_in_force(&self) -> bool {
         true
     }
 }
 
-/// What identities may do now, by name. Asked when something that an identity left behind takes effect.
+/// Looks up the current permissions of an identity by name, for wills and messages that take effect after their client
+/// is gone.
 pub trait Authority: Send + Sync + std::fmt::Debug {
-    /// Whether `owner` may publish to this topic name. An empty owner is anonymous.
+    /// Returns `true` if `owner` may publish to `topic`. An empty owner is anonymous.
     fn may_publish(&self, owner: &str, topic: &str) -> bool;
-    /// Whether a message that `owner` published on this topic, when it was allowed to, still counts.
+    /// Returns `true` if a message that `owner` was allowed to publish on `topic` may still be delivered.
     fn stands_by(&self, owner: &str, topic: &str) -> bool;
-    /// Whether `owner` would not be let in.
+    /// Returns `true` if `owner` would be denied a connection now.
     fn is_shut_out(&self, owner: &str) -> bool;
-    /// Whether devices take what comes on this topic for an operator's word.
+    /// Returns `true` if devices trust messages on `topic` as coming from an operator.
     fn is_for_operators(&self, topic: &str) -> bool;
 }
 
-/// Who stands behind a connection.
+/// The authenticated identity of a connection, with its permissions.
 #[derive(Clone, Debug)]
 pub struct Who {
-    /// Name of the identity; empty: anonymous. Each identity has client ids, and so sessions, of its own.
+    /// Name of the identity, empty if anonymous. Client IDs and sessions are scoped per identity.
     pub owner: Arc<str>,
-    /// What it may do.
     pub rules: Arc<dyn Rules>,
 }
 
-/// Bounds, from `[mqtt]`.
+/// The broker's limits, mostly from the `[mqtt]` configuration section.
 #[derive(Clone, Debug)]
 pub struct Limits {
     pub receive_max: u16,
@@ -123,254 +131,251 @@ pub struct Limits {
     pub keep_alive_max_s: u16,
     pub session_expiry_max_s: u32,
     pub max_sessions: usize,
-    /// How many subscriptions of one identity a message may match, in all its sessions; of the anonymous in each session.
+    /// Maximum number of an identity's subscriptions that one message may match. For anonymous clients it applies per
+    /// session.
     pub max_matches: usize,
     pub max_queued: usize,
     pub max_queued_bytes: usize,
     pub max_total_bytes: usize,
-    /// What a session with a connection may have waiting beyond `max_total_bytes`.
+    /// Bytes that each connected session may queue without counting against `max_total_bytes`.
     pub guaranteed_bytes: usize,
-    /// What sessions may hold besides messages, in bytes.
+    /// Memory limit for session state other than queued messages.
     pub held_bytes: Share,
     pub max_retained: usize,
     pub max_retained_bytes: usize,
-    /// `identity.deny_subscribe`: what no filter gets.
+    /// Topic patterns that are never delivered to any subscriber (`identity.deny_subscribe`).
     pub deny_subscribe: Arc<[String]>,
 }
 
-/// Where a message that is handed to subscribers comes from.
+/// The origin of a message, which decides whether some subscribers are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// A client: who asked for "no local" does not get his own.
+    /// A local client. Its own subscriptions with the No Local option are skipped.
     Client(u32),
-    /// The gateway itself, or HTTP.
+    /// The gateway itself, including events received over HTTP.
     Gateway,
-    /// Another broker: its bridges to us do not get it, for it would come back.
+    /// Another broker. Clients that are bridges are skipped, to prevent a loop.
     Bridge,
 }
 
-/// What the shell must do, in this order: append `records` to the journal; send `replies` on this connection once the
-/// records are on disk (at once if there are none); wake; kick; close.
+/// The effects that the caller must perform after a broker call.
 ///
-/// Two things are up to the shell: records are appended in the order in which the broker gave them out, over all
-/// connections; and the replies of one connection leave in the order of its reactions, also where a later one has no
-/// records to wait for.
+/// In order: append `records` to the journal, send `replies` once the records are durable (immediately if there are
+/// none), then `wake`, `kick` and `close`.
+///
+/// The caller must append records in the order the broker produced them, across all connections. It must also send each
+/// connection's replies in order, even if a later reply has no records to wait for.
 #[derive(Debug, Default)]
 pub struct Reaction {
-    /// To be put on disk.
+    /// Journal records that must be durable before the replies are sent.
     pub records: Vec<Record>,
-    /// To be put on disk after these, while no answer waits for it. Where the journal is full only ends of sessions are: the rest is written
-    /// once more when it is tidied.
+    /// Journal records that no reply waits for, appended after `records`. If the journal is full, only session ends are
+    /// appended, and compaction rewrites the rest.
     pub unpromised: Vec<Record>,
-    /// To this connection, in order.
+    /// Packets to send on this connection, in order.
     pub replies: Vec<Packet>,
-    /// Connections that have something to take now ([`Broker::take`]).
+    /// Connections that now have packets to fetch with [`Broker::next_packets`].
     pub wake: Vec<ConnectionId>,
-    /// Other connections that must end, each with the reason that it is told (5.0).
+    /// Other connections to close, each with the reason code for an MQTT 5.0 DISCONNECT.
     pub kick: Vec<(ConnectionId, Reason)>,
-    /// Wills: they go upstream like any other message where the mapping says so.
+    /// Published wills, which are forwarded like any other message if a mapping matches.
     pub published: Vec<LastWill>,
-    /// What this connection was refused because it may not: for the log of refusals.
+    /// Actions that this connection was denied, for the audit log.
     pub denied: Vec<Denied>,
-    /// Wills that were not published.
+    /// Wills that were suppressed because their owner lost permission.
     pub withheld: Vec<Withheld>,
-    /// For the log.
+    /// Conditions to log for the operator.
     pub notices: Vec<Notice>,
-    /// What the next message for this connection costs, which was not taken because of that.
+    /// Size in bytes of the next outgoing message, if it did not fit into the caller's allowance.
     pub needs: Option<usize>,
-    /// Something waits for this connection that has to wait until others have less: it is to be asked again after a while.
+    /// Output for this connection is held back until the queues shrink. The caller must poll again after a delay.
     pub later: bool,
-    /// Words for answers that refuse.
+    /// Reason strings for negative acknowledgments, by packet ID.
     pub words: Vec<(PacketId, &'static str)>,
-    /// This connection must end after the replies: with DISCONNECT and this reason in 5.0, silently in 3.1.1 and after
-    /// a CONNACK that refuses [MQTT-3.14.0-1]. [`Broker::closed`] follows as ever.
+    /// Requests that this connection be closed after the replies, followed by a call to [`Broker::closed`].
+    ///
+    /// MQTT 5.0 clients get a DISCONNECT with this reason. None is sent in 3.1.1, or after a failing CONNACK
+    /// [MQTT-3.14.0-1].
     pub close: Option<(Reason, &'static str)>,
 }
 
-/// What an operator should know.
+/// A condition that the caller should log for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// There was no room for all that waits: so many messages of this client, who had the most, were dropped since the last
-    /// notice of this kind.
+    /// The queue budget is exhausted, and messages were evicted from this client's queue because it was the largest.
     Evicted {
-        /// Whose.
         client_id: Arc<str>,
-        /// How many.
+        /// Number of messages evicted since the last notice for this client.
         messages: u64,
     },
-    /// A client was refused something because a limit was reached.
+    /// A client's request was rejected because a limit was reached.
     Limited {
-        /// Something of this kind.
         what: Limited,
-        /// Its topic or filter, if it has one.
+        /// The topic or filter of the request, or empty if it has none.
         name: String,
-        /// Whose.
         client_id: Arc<str>,
     },
-    /// There were as many sessions as may be, or as many subscriptions of this owner that a message can match: for a new one the session of this client was
-    /// ended, which was away for the longest time.
+    /// The session that was offline the longest was evicted, because the session limit or its owner's subscription
+    /// match limit was reached.
     SessionEnded {
-        /// Whose.
         client_id: Arc<str>,
-        /// The identity; empty: anonymous.
+        /// Name of the session's identity, empty if anonymous.
         owner: Arc<str>,
-        /// How many were ended for that reason since the last notice of this kind.
+        /// Number of sessions evicted since the last such notice.
         sessions: u64,
     },
-    /// What waits for absent clients and beyond what each connection is guaranteed is about as much as may be.
+    /// The queue budget shared by all sessions is nearly exhausted.
     NearlyFull {
-        /// That much waits.
+        /// Bytes currently counted against the budget.
         bytes: usize,
-        /// That much may: `mqtt.max_total_bytes`.
+        /// The limit, `mqtt.max_total_bytes`.
         bytes_max: usize,
     },
 }
 
-/// A will that was published, and whose it was.
+/// A published will message and the client it belonged to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastWill {
-    /// What it says.
     pub message: Arc<Message>,
-    /// The client's id.
     pub client_id: Arc<str>,
-    /// The client's identity; empty: anonymous.
+    /// Name of the client's identity, empty if anonymous.
     pub owner: Arc<str>,
-    /// What the message costs in memory.
+    /// Memory used by the message, in bytes.
     pub bytes: usize,
 }
 
-/// A will that was not published, because the identity that left it may not publish on its topic any more.
+/// A will that was suppressed because its owner may no longer publish to the topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Withheld {
-    /// The client's identity; empty: anonymous.
+    /// Name of the client's identity, empty if anonymous.
     pub owner: Arc<str>,
-    /// The client's id.
     pub client_id: Arc<str>,
-    /// The will's topic.
     pub topic: Arc<str>,
 }
 
-/// What somebody may not do.
+/// A client action that the broker denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Denied {
-    /// Publish to this topic, also as a will.
+    /// Publishing to this topic, directly or as a will.
     Publish(Arc<str>),
-    /// Subscribe to this filter, or keep a subscription.
+    /// Subscribing to this filter, or keeping an existing subscription to it.
     Subscribe(String),
-    /// Subscribe to this filter now: a limit was reached.
+    /// Subscribing to this filter, because a limit was reached.
     Limited(String),
 }
 
-/// What became of a PUBLISH.
+/// The result of handling a PUBLISH, which tells the caller whether to store the message.
 #[derive(Debug)]
 pub enum Published {
-    /// Map it, store it upstream where the mapping says so, wait for the reaction's records, then call
-    /// [`Broker::stored`] (QoS 1 and 2; also when it stays local).
-    /// QoS 0 and 1 have been handed to local subscribers already, QoS 2 will be by `stored`.
+    /// A new message, which the caller must store in the outbox if a mapping matches.
+    ///
+    /// For QoS 1 and 2, the caller then waits for the journal records and calls [`Broker::stored`], even if the message
+    /// stays local. Local subscribers already have QoS 0 and 1 messages. They get QoS 2 messages in `stored`.
     New {
-        /// The message, topic alias resolved.
+        /// The message, with its topic alias resolved.
         message: Arc<Message>,
-        /// QoS 2 with a session that outlives the connection: the event's id, equal if the packet comes again after a crash
-        /// before it was stored. The intent must be written (not synced) before the outbox is asked.
+        /// The event ID of a QoS 2 message in a persistent session, which stays the same if it is retransmitted after a
+        /// crash. The intent record must be written (not synced) before the outbox append.
         name: Option<EventName>,
     },
-    /// Nothing to store: a QoS 2 packet that was stored before, or a refusal. The answer is in the reaction, or comes
-    /// after those that are due before it.
+    /// Nothing to store: the message was rejected, or is a QoS 2 duplicate. The reply is in the effects, or follows
+    /// after earlier ones.
     Answered,
-    /// A QoS 2 packet that is being stored right now was sent again: the answer to the first serves both.
+    /// A retransmission of a QoS 2 message that is still being stored. One reply covers both packets.
     Pending,
 }
 
-/// Why a message is not stored.
+/// The reason why an incoming message was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unstored {
-    /// For a client that can be told.
+    /// The reason code for MQTT 5.0 clients.
     pub reason: Reason,
-    /// The message itself is the reason, so it cannot be stored later either. A client of 3.1.1 must not send it again and
-    /// again, before everything else that it has: it gets its acknowledgement.
+    /// The message itself is unacceptable, so a retry cannot succeed. An MQTT 3.1.1 client is acknowledged anyway, or
+    /// it would resend the message endlessly and block its queue.
     pub for_good: bool,
-    /// Nobody looked whether it is there: of a message that was sent before, an earlier sending may be.
+    /// The outbox was not checked, so an earlier transmission of this message may have been stored.
     pub unsure: bool,
 }
 
 impl Unstored {
-    /// Because of the message.
+    /// Creates a failure caused by the message itself, which a retry cannot fix.
     pub fn for_good(reason: Reason) -> Self {
         Self { reason, for_good: true, unsure: false }
     }
 
-    /// Because of us: it may come again.
+    /// Creates a failure caused by the gateway, after which the client may retry.
     pub fn for_now(reason: Reason) -> Self {
         Self { reason, for_good: false, unsure: false }
     }
 }
 
-/// Session and number: unique for good.
+/// A permanently unique event ID, which makes storing a QoS 2 message idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct EventName {
-    /// The session.
     pub session: record::SessionId,
-    /// The number.
     pub number: u64,
 }
 
-/// An identity and a client id. The id names the session (MQTT 5.0 §3.1.3.1), and a second connection with it ends the first
-/// (§3.1.4); whether it is the same client that comes is for the server to check (§5.4.2). Here the same id is another client for
-/// each identity: nobody gets at another one's session, or keeps him from having one.
+/// The key of a session: identity name and client ID.
+///
+/// The client ID names the session (MQTT 5.0 §3.1.3.1), and a second connection with it closes the first (§3.1.4). The
+/// server must check that it is the same client (§5.4.2). Scoping IDs by identity means that no client can take over or
+/// block another identity's session.
 type ClientName = (Arc<str>, Arc<str>);
 
-/// All sessions, subscriptions, retained messages and wills.
+/// The state of all sessions, subscriptions, retained messages and wills.
 ///
-/// Architecture Invariant: what a reply promises is in the records of its reaction, or of an earlier one.
+/// Architecture Invariant: everything that a reply promises is in the records of the same [`BrokerEffects`] or an
+/// earlier one.
 #[derive(Debug)]
 pub struct Broker {
     limits: Limits,
     authority: Arc<dyn Authority>,
     sessions: Table,
     connections: HashMap<ConnectionId, Slot>,
-    /// Connections that are over for the broker, while the shell still stores what came on them.
+    /// Closed connections whose messages the caller is still storing.
     past: HashMap<ConnectionId, Past>,
     clients: HashMap<ClientName, Slot>,
     by_id: HashMap<SessionId, Slot>,
     subscriptions: Subscriptions<Slot, Options>,
     retained: Retained<Kept>,
-    /// Of identities with a name.
+    /// Retained message usage of each named identity.
     retained_by: HashMap<Arc<str>, Own>,
     due: BTreeSet<(Millis, Due)>,
     ended: Ended,
     handed: Handed,
-    /// The session that the last CONNECT began, if it did.
+    /// The session that the most recent CONNECT started, if it started one.
     begun: Option<Slot>,
     next_session: SessionId,
     next_name: u64,
     next_message: MessageId,
     next_turn: u64,
-    /// What waits in all sessions.
+    /// Usage totals of all sessions' queues.
     pot: Pot,
-    /// When it was last said that a limit was reached, by [`Limited`].
+    /// Time of the last notice for each [`LimitKind`].
     limits_told: [Option<Millis>; Limited::COUNT],
     counts: Counts,
     owners: Owners,
-    /// Sessions that were ended for new ones since it was said last, and when that was.
+    /// Number of sessions evicted since the last notice, which was logged at `evictions_logged_at`.
     untold_evictions: u64,
     evictions_told: Option<Millis>,
-    /// The gateway stops; see [`Broker::stop`].
+    /// Set by [`Broker::stop`] when the gateway shuts down.
     stopping: bool,
-    /// Used again for each message.
+    /// Scratch buffer for routing, reused to avoid an allocation per message.
     targets: Vec<Target>,
-    /// The topic of a PUBLISH with an alias.
+    /// The shared empty topic for a PUBLISH that uses an alias.
     no_topic: Arc<str>,
 }
 
-/// What a connection that is over left to be stored.
+/// A closed connection with QoS 2 messages that are still being stored.
 #[derive(Debug)]
 struct Past {
     session: SessionId,
-    /// QoS 2: packet ids and names.
+    /// The packet ID and event number of each message.
     storing: Vec<(PacketId, u64)>,
 }
 
-/// What happens by itself at a point in time.
+/// A timer: a delayed will, or the expiry of a session or retained message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Due {
     Will(SessionId),
@@ -379,8 +384,8 @@ enum Due {
 }
 
 impl Broker {
-    /// An empty one. `first`: a random number, so that the ids of sessions and the names of messages that begin there
-    /// are not those of an earlier run.
+    /// Creates an empty broker. `first` must be random: it seeds session IDs and event numbers, so that they differ
+    /// from those of earlier runs.
     pub fn new(limits: Limits, first: SessionId, authority: Arc<dyn Authority>) -> Self {
         Self {
             limits,
@@ -413,35 +418,35 @@ impl Broker {
         }
     }
 
-    /// From here on `limits`, but for those that clients were told at their CONNECT (MQTT 5.0 §3.2.2.3: a client that keeps to
-    /// what it was told must not be cut off for it) and those that size the journal. What is beyond a smaller limit stays
-    /// until it goes by itself.
+    /// Applies new limits, except those announced in CONNACK and those that size the journal.
+    ///
+    /// A client that respects the announced limits must not be disconnected for it (MQTT 5.0 §3.2.2.3). Existing state
+    /// above a lowered limit is not evicted.
     pub fn set_limits(&mut self, limits: Limits) {
         let Limits { receive_max, max_packet, topic_alias_max, max_total_bytes, max_retained_bytes, .. } = self.limits;
         self.limits =
             Limits { receive_max, max_packet, topic_alias_max, max_total_bytes, max_retained_bytes, ..limits };
     }
 
-    /// The session of a connection that still counts: not kicked, closed, or about to be.
+    /// Returns the session of a connection, unless the connection is closing or closed.
     fn slot_of(&self, connection: ConnectionId) -> Option<Slot> {
         let slot = *self.connections.get(&connection)?;
         let open = self.sessions.get(slot)?.connection.as_ref().is_some_and(|c| !c.closing);
         open.then_some(slot)
     }
 
-    /// How many messages of a connection are not answered yet.
+    /// Returns the number of messages from this connection that await an acknowledgment.
     pub fn unanswered(&self, connection: ConnectionId) -> usize {
         let session = self.slot_of(connection).and_then(|slot| self.sessions.get(slot));
         session.map_or(0, |session| session.inbound.unanswered())
     }
 
-    /// The session of a client.
     fn slot_of_client(&self, owner: &str, client_id: &str) -> Option<Slot> {
         let name: ClientName = (owner.into(), client_id.into());
         self.clients.get(&name).copied()
     }
 
-    /// Whether a client of `owner` has a session that outlives its connections.
+    /// Returns `true` if the client has a persistent session.
     pub fn keeps(&self, client_id: &str, owner: &str) -> bool {
         let session = self.slot_of_client(owner, client_id).and_then(|slot| self.sessions.get(slot));
         session.is_some_and(|session| session.persistent)
@@ -461,7 +466,7 @@ impl Broker {
         self.next_message - 1
     }
 
-    /// Tells the shell to close the connection, and takes nothing more from it.
+    /// Asks the caller to close the connection, and ignores further packets from it.
     fn close(&mut self, slot: Slot, reason: Reason, why: &'static str, reaction: &mut Reaction) {
         if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
             connection.closing = true;
@@ -470,7 +475,7 @@ impl Broker {
     }
 }
 
-/// Tells the shell that a connection has something to take, unless it knows.
+/// Adds the session's connection to the wake list, unless it is already awake or closing.
 fn wake(session: &mut Session, reaction: &mut Reaction) {
     if let Some(connection) = session.connection.as_mut().filter(|c| !c.awake && !c.closing) {
         connection.awake = true;

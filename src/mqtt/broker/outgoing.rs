@@ -1,4 +1,4 @@
-//! Messages on their way to one client: what waits, what is under way, and which packet ids are taken. [pure]
+//! The outgoing messages of one session: queued, in flight, and their packet IDs. [pure]
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -8,24 +8,24 @@ use super::record::{Message, MessageId, Millis, SessionId, Waiting};
 use super::route::Offer;
 use crate::packet::{PacketId, QoS};
 
-/// What a waiting message costs besides its bytes: its places in queues, its reference counts, its part of maps.
+/// Memory overhead of a queued message in bytes: queue slots, reference counts and map entries.
 const ENTRY_BYTES: usize = 128;
 
-/// A message for one client.
+/// A message queued for one client, with its delivery state.
 #[derive(Clone, Debug)]
 pub(super) struct Delivery {
     pub id: MessageId,
     pub message: Arc<Message>,
     pub qos: QoS,
     pub retain: bool,
-    /// QoS 2: from the moment it waits. QoS 1: from its first sending.
+    /// Assigned when the message is queued for QoS 2, and when it is first sent for QoS 1.
     pub packet_id: Option<PacketId>,
-    /// It was sent before, or may have been (QoS 1 of a session that was read back from disk).
+    /// Whether the message may have been sent before. Always set for QoS 1 messages restored from disk.
     pub sent: bool,
-    /// PUBREC has come: only PUBREL is sent from now on [MQTT-4.3.3-6].
+    /// Whether PUBREC has arrived. After that, only PUBREL is sent [MQTT-4.3.3-6].
     pub received: bool,
     pub subscription_ids: Box<[u32]>,
-    /// The shared subscription that it came by: another member may get it instead.
+    /// The shared subscription that matched, if any. The message may be reassigned to another group member.
     pub share: Option<Arc<str>>,
 }
 
@@ -48,13 +48,13 @@ impl Delivery {
         bytes(&self.message) + extra_bytes(&self.subscription_ids, self.share.as_deref())
     }
 
-    /// Nobody has seen it: not under way, and if it is to come once then never sent.
+    /// Returns `true` if the message has never been sent to the client.
     pub fn is_unseen(&self) -> bool {
         !self.sent && !self.received
     }
 
-    /// Not begun and no longer wanted (MQTT 5.0 §3.3.2.3.3). A QoS 2 message that was begun has to be ended: its
-    /// packet id may be known to the client.
+    /// Returns `true` if the message has expired and may be dropped (MQTT 5.0 §3.3.2.3.3). A QoS 2 exchange that has
+    /// started must complete, because the client may know its packet ID.
     pub fn expired(&self, now: Millis) -> bool {
         self.message.expires_at.is_some_and(|at| at <= now) && !(self.qos == QoS::ExactlyOnce && self.sent)
     }
@@ -74,12 +74,12 @@ impl Delivery {
     }
 }
 
-/// What a delivery costs besides its message.
+/// Returns the memory that a delivery uses in addition to its message.
 pub(super) fn extra_bytes(subscription_ids: &[u32], share: Option<&str>) -> usize {
     size_of_val(subscription_ids) + share.map_or(0, str::len)
 }
 
-/// What a message costs where it is kept.
+/// Returns the memory that a queued or retained message uses, in bytes.
 pub(super) fn bytes(message: &Message) -> usize {
     let properties = message.properties.as_deref().map_or(0, |p| {
         p.user.iter().map(|(name, value)| name.len() + value.len() + 48).sum::<usize>()
@@ -91,7 +91,7 @@ pub(super) fn bytes(message: &Message) -> usize {
     ENTRY_BYTES + message.topic.len() + message.payload.len() + properties
 }
 
-/// Messages in order, and their bytes.
+/// A FIFO queue of messages that tracks their total size.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     pub messages: VecDeque<Delivery>,
@@ -111,17 +111,19 @@ impl Queue {
     }
 }
 
-/// QoS 1 and 2 messages of a session. `in_flight` and then `queue` are in the order of their ids; those of `queue`
-/// that have a packet id and were sent before are at its front.
+/// The outgoing QoS 1 and 2 messages of a session.
+///
+/// `in_flight` followed by `queue` is sorted by message ID. Messages that were sent on an earlier connection are at the
+/// front of `queue`.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
-    /// Sent on this connection and not done with.
+    /// Messages sent on the current connection and not fully acknowledged.
     pub in_flight: VecDeque<Delivery>,
     pub queue: VecDeque<Delivery>,
     pub bytes: usize,
-    /// Nothing of `queue` expires before.
+    /// Lower bound for the earliest expiry time in `queue`.
     first_expiry: Option<Millis>,
-    /// Packet ids of both.
+    /// Packet IDs in use by `in_flight` and `queue`.
     ids: HashSet<PacketId>,
     last_id: u16,
 }
@@ -131,7 +133,7 @@ impl Outgoing {
         self.in_flight.len() + self.queue.len()
     }
 
-    /// Whether one more may wait. One of any size does not have to wait for others.
+    /// Returns `true` if a message of `bytes` fits the session's limits. An empty queue accepts a message of any size.
     pub fn has_room(&self, bytes: usize, limits: &Limits) -> bool {
         self.len() == 0 || self.len() < limits.max_queued && self.bytes + bytes <= limits.max_queued_bytes
     }
@@ -140,7 +142,7 @@ impl Outgoing {
         self.first_expiry = self.first_expiry.into_iter().chain(at).min();
     }
 
-    /// The next free packet id; `None`: all 65,535 are taken.
+    /// Allocates the next free packet ID, or returns `None` if all 65,535 are in use.
     pub fn take_packet_id(&mut self) -> Option<PacketId> {
         if self.ids.len() == usize::from(u16::MAX) {
             return None;
@@ -161,7 +163,7 @@ impl Outgoing {
         self.queue.push_back(delivery);
     }
 
-    /// Puts one back that was read from disk; instead of the one with the same id if there is one.
+    /// Inserts a message restored from disk, replacing any with the same ID.
     pub fn restore(&mut self, delivery: Delivery) {
         self.remove(delivery.id);
         self.ids.extend(delivery.packet_id);
@@ -171,14 +173,14 @@ impl Outgoing {
         self.queue.insert(at, delivery);
     }
 
-    /// Forgets all of the queue up to an id, or all.
+    /// Removes queued messages up to and including `last`, or all of them for `None`.
     pub fn clear_through(&mut self, last: Option<MessageId>) {
         while self.queue.front().is_some_and(|d| last.is_none_or(|last| d.id <= last)) {
             self.pop();
         }
     }
 
-    /// Takes the first out of the queue for good.
+    /// Removes the first queued message and frees its packet ID.
     pub fn pop(&mut self) -> Option<Delivery> {
         let delivery = self.queue.pop_front()?;
         self.forget(&delivery);
@@ -192,7 +194,7 @@ impl Outgoing {
         }
     }
 
-    /// Takes one out for good, by its id.
+    /// Removes a queued message by its message ID and frees its packet ID.
     pub fn remove(&mut self, id: MessageId) -> Option<Delivery> {
         let at = self.queue.binary_search_by_key(&id, |d| d.id).ok()?;
         let delivery = self.queue.remove(at)?;
@@ -200,19 +202,18 @@ impl Outgoing {
         Some(delivery)
     }
 
-    /// One of the queue, by its id.
     pub fn find_queued(&mut self, id: MessageId) -> Option<&mut Delivery> {
         let at = self.queue.binary_search_by_key(&id, |d| d.id).ok()?;
         self.queue.get_mut(at)
     }
 
-    /// One that was sent, by its packet id; also one that waits to be sent again after a new connection.
+    /// Finds a sent message by its packet ID, including one that awaits retransmission after a reconnect.
     pub fn find_sent(&mut self, id: PacketId) -> Option<&mut Delivery> {
         let again = self.queue.iter_mut().take_while(|d| d.sent);
         self.in_flight.iter_mut().chain(again).find(|d| d.packet_id == Some(id))
     }
 
-    /// Takes one out for good that was sent, by its packet id.
+    /// Removes a sent message by its packet ID and frees the ID.
     pub fn remove_sent(&mut self, id: PacketId) -> Option<Delivery> {
         let delivery = if let Some(at) = self.in_flight.iter().position(|d| d.packet_id == Some(id)) {
             self.in_flight.remove(at)?
@@ -224,8 +225,8 @@ impl Outgoing {
         Some(delivery)
     }
 
-    /// The connection is gone: what was under way is sent again, in its order, before all else [MQTT-4.4.0-1],
-    /// [MQTT-4.6.0-1].
+    /// Moves in-flight messages to the front of the queue after a disconnect, so that they are resent first and in
+    /// order [MQTT-4.4.0-1], [MQTT-4.6.0-1].
     pub fn requeue(&mut self) {
         while let Some(delivery) = self.in_flight.pop_back() {
             self.may_expire(delivery.message.expires_at);
@@ -233,32 +234,32 @@ impl Outgoing {
         }
     }
 
-    /// QoS 2 up to this one was sent.
+    /// Marks the queued QoS 2 messages up to and including `through` as sent.
     pub fn sent_through(&mut self, through: MessageId) {
         let first = self.queue.iter_mut().take_while(|d| d.id <= through);
         first.filter(|d| d.qos == QoS::ExactlyOnce).for_each(|d| d.sent = true);
     }
 
-    /// The place of the oldest that may be dropped although it is wanted: not under way, and if with QoS 2 then never begun.
+    /// Returns the position of the oldest evictable message: one that is not in flight and, for QoS 2, was never sent.
     pub fn oldest_unsent(&self) -> Option<usize> {
-        // Those that were sent are at the front, within the window.
+        // The search is short: at most one window of sent messages is at the front.
         self.queue.iter().position(|d| d.qos == QoS::AtLeastOnce || !d.sent)
     }
 
-    /// Drops that one for good.
+    /// Removes the oldest evictable message.
     pub fn drop_oldest(&mut self) -> Option<Delivery> {
         let delivery = self.queue.remove(self.oldest_unsent()?)?;
         self.forget(&delivery);
         Some(delivery)
     }
 
-    /// Drops what nobody wants any more; returns the ids.
+    /// Drops expired messages from the queue and returns their IDs.
     pub fn drop_expired(&mut self, now: Millis) -> Vec<MessageId> {
         if self.first_expiry.is_none_or(|at| at > now) {
             return Vec::new();
         }
         let expired: Vec<_> = self.queue.iter().filter(|d| d.expired(now)).map(|d| d.id).collect();
-        // What has to be ended although it expired stays, and does not expire later.
+        // Expired QoS 2 messages that must complete stay queued, and must not trigger another scan.
         self.first_expiry = self.queue.iter().filter_map(|d| d.message.expires_at).filter(|at| *at > now).min();
         for &id in &expired {
             self.remove(id);

@@ -1,4 +1,4 @@
-//! Whose sessions there are, and which of them goes for a new one when there are as many as may be. [pure]
+//! Tracks sessions per identity, and chooses which session to evict when a limit is reached. [pure]
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,37 +9,37 @@ use super::session::Slot;
 use super::{Broker, Notice, Reaction};
 use crate::topic::Filter;
 
-/// It is said this often at most that sessions were ended for new ones.
+/// Minimum interval between two log notices about evicted sessions.
 const TELL_AFTER_MS: Millis = 60_000;
 
-/// Sessions by identity.
+/// Session counts and resource usage of each identity.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Owners {
     of: HashMap<Arc<str>, Sessions>,
-    /// Those that have an absent session, by the number of all of theirs.
+    /// Identities that have an offline session, ordered by their total number of sessions.
     ranked: BTreeSet<(usize, Arc<str>)>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Sessions {
     all: usize,
-    /// How many of their subscriptions one message can match at most.
+    /// Upper bound on how many of the identity's subscriptions one message can match.
     matches: usize,
-    /// Bytes that they hold besides messages, beyond what each may.
+    /// Bytes of session state beyond the sessions' guaranteed shares.
     held: usize,
-    /// The longest absent first.
+    /// Offline sessions, ordered by the time they went offline.
     absent: BTreeSet<(Millis, Slot)>,
-    /// Those of `absent` that have subscriptions.
+    /// The offline sessions that have subscriptions.
     listening: BTreeSet<(Millis, Slot)>,
 }
 
 impl Owners {
-    /// A session began, with a connection or with none so far.
+    /// Counts a new session of `owner`.
     pub fn began(&mut self, owner: &Arc<str>) {
         self.change(owner, |sessions| sessions.all += 1);
     }
 
-    /// A session is over, which was absent since then or has a connection.
+    /// Removes a session. `absent_since` is the time it went offline, or `None` if it is connected.
     pub fn ended(&mut self, owner: &Arc<str>, slot: Slot, absent_since: Option<Millis>) {
         self.change(owner, |sessions| {
             sessions.all = sessions.all.saturating_sub(1);
@@ -47,7 +47,7 @@ impl Owners {
         });
     }
 
-    /// A session lost its connection or got one, or it is known better since when it has none.
+    /// Updates the time at which a session went offline. `None` means that it is connected.
     pub fn moved(&mut self, owner: &Arc<str>, slot: Slot, old: Option<Millis>, new: Option<Millis>) {
         self.change(owner, |sessions| {
             old.map(|since| sessions.absent.remove(&(since, slot)));
@@ -55,14 +55,15 @@ impl Owners {
         });
     }
 
-    /// A message can match `new` subscriptions of one of its sessions at most, and no longer `old`.
+    /// Updates the identity's match bound after that of one session changed from `old` to `new`.
     pub fn matched(&mut self, owner: &str, old: usize, new: usize) {
         if let Some(sessions) = self.of.get_mut(owner) {
             sessions.matches = sessions.matches - old + new;
         }
     }
 
-    /// An absent session with subscriptions is no longer absent since `old` but since `new`; `None`: it is not absent, or has none.
+    /// Updates a session's entry among the offline subscribers. `None` means that it is connected or has no
+    /// subscriptions.
     pub fn listens(&mut self, owner: &str, slot: Slot, old: Option<Millis>, new: Option<Millis>) {
         if let Some(sessions) = self.of.get_mut(owner) {
             old.map(|since| sessions.listening.remove(&(since, slot)));
@@ -70,14 +71,14 @@ impl Owners {
         }
     }
 
-    /// One of its sessions holds something else beyond its own.
+    /// Updates the identity's memory usage after that of one session changed from `old` to `new`.
     pub fn holds(&mut self, owner: &str, old: usize, new: usize) {
         if let Some(Sessions { held, .. }) = self.of.get_mut(owner) {
             *held = *held - old + new;
         }
     }
 
-    /// Bytes that its sessions hold beyond what each may.
+    /// Returns the bytes of session state that `owner` uses beyond the guaranteed shares.
     pub fn held(&self, owner: &str) -> usize {
         self.of.get(owner).map_or(0, |sessions| sessions.held)
     }
@@ -86,8 +87,8 @@ impl Owners {
         self.of.get(owner).map_or(0, |sessions| sessions.matches)
     }
 
-    /// Whose turn it is to go for a new session of `newcomer`: the longest absent of who has the most sessions. Who would
-    /// have as many with the new one makes room for it himself.
+    /// Chooses the session to evict for `newcomer`: the longest-offline one of the identity with the most sessions. If
+    /// the new session makes `newcomer` tie for the most, one of its own is chosen.
     pub fn next(&self, newcomer: &str) -> Option<Slot> {
         let (most, owner) = self.ranked.last()?;
         let own = self.of.get(newcomer).filter(|own| !own.absent.is_empty() && own.all + 1 >= *most);
@@ -110,12 +111,13 @@ impl Owners {
 }
 
 impl Broker {
-    /// Whether a new session of `owner` finds a place; an absent one may have to go for it.
+    /// Returns `true` if a new session of `owner` fits, possibly by evicting an offline session.
     pub(super) fn has_place(&self, owner: &str) -> bool {
         self.sessions.len() < self.limits.max_sessions || self.owners.next(owner).is_some()
     }
 
-    /// Makes a place for a new session of `owner`. What is connected stays: only who is away can be told later.
+    /// Evicts an offline session if the session limit is reached. Connected sessions are never evicted, whereas an
+    /// offline client learns of the loss when it reconnects.
     pub(super) fn make_place(&mut self, now: Millis, owner: &str, reaction: &mut Reaction) {
         if self.sessions.len() < self.limits.max_sessions {
             return;
@@ -125,13 +127,15 @@ impl Broker {
         }
     }
 
-    /// Whether the identity of a session may have one more subscription that a message can match. Its longest absent sessions with
-    /// subscriptions end for it: a client that comes with another id each time must not be left without.
+    /// Returns `true` if `filter` fits the identity's match limit, evicting its longest-offline subscribers if
+    /// necessary.
+    ///
+    /// Without eviction, a client that uses a new ID for every connection would eventually be unable to subscribe.
     pub(super) fn may_match(&mut self, now: Millis, slot: Slot, filter: Filter<'_>, reaction: &mut Reaction) -> bool {
         let Some(session) = self.sessions.get(slot) else { return false };
         let (owner, more, own) = (session.owner.clone(), session.forms.more(filter), session.forms.matches());
         if owner.is_empty() {
-            // The anonymous can be a whole fleet: each session has a limit of its own.
+            // Anonymous clients can be a whole fleet, so the limit applies per session.
             return more == 0 || own + more <= self.limits.max_matches;
         }
         while more > 0 && self.owners.matches(&owner) + more > self.limits.max_matches {
@@ -142,11 +146,11 @@ impl Broker {
         true
     }
 
-    /// Ends an absent session for something new.
+    /// Evicts an offline session and counts its undelivered messages as dropped.
     fn end_absent(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get(slot) else { return };
         let (client_id, owner) = (session.client_id.clone(), session.owner.clone());
-        // What is shared goes to others, and what has expired nobody wants.
+        // Messages of shared subscriptions are reassigned, and expired ones do not count as lost.
         let is_lost = |delivery: &&Delivery| delivery.share.is_none() && !delivery.received && !delivery.expired(now);
         let lost = session.waiting().filter(is_lost).count();
         self.counts.dropped.total += lost as u64;
@@ -160,7 +164,7 @@ impl Broker {
         }
     }
 
-    /// Notes since when a session has no connection; `None`: it has one.
+    /// Records the time at which a session went offline, or `None` if it is connected.
     pub(super) fn set_absent(&mut self, slot: Slot, since: Option<Millis>) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let old = std::mem::replace(&mut session.absent_since, since);
@@ -171,7 +175,7 @@ impl Broker {
         }
     }
 
-    /// Whether what is noted is so.
+    /// Returns `true` if the per-identity totals match a recount from the sessions.
     #[cfg(test)]
     pub(super) fn owners_are_known(&self) -> bool {
         let mut owners = Owners::default();
@@ -197,7 +201,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Against a list. A step: of whom, since when absent, what happens.
+        /// Compares with a plain list. Each step is an owner, the time it went offline, and an operation.
         #[test]
         fn the_longest_absent_of_who_has_most_goes_first(
             steps in prop::collection::vec((0..4_usize, prop::option::of(0..50_u64), 0..5_u8), 1..80)

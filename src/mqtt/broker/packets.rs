@@ -1,17 +1,18 @@
-//! Everything that a client sends but CONNECT and PUBLISH. [pure]
+//! Handles all client packets other than CONNECT and PUBLISH. [pure]
 
 use super::record::{Millis, Record};
 use super::session::Slot;
 use super::{Broker, ConnectionId, Reaction, wake};
 use crate::packet::{Ack, Disconnect, Packet, PacketId, QoS, Reason, Version};
 
-/// An acknowledgement without words.
+/// Builds an acknowledgment without a reason string.
 pub(super) fn ack(packet_id: PacketId, reason: Reason) -> Ack {
     Ack { packet_id, reason, reason_string: None }
 }
 
 impl Broker {
-    /// A packet other than PUBLISH came. After DISCONNECT the connection is over for the broker; the shell closes it.
+    /// Handles a packet other than PUBLISH. After DISCONNECT the broker forgets the connection, and the caller must
+    /// close it.
     pub fn packet(&mut self, now: Millis, connection: ConnectionId, packet: Packet) -> Reaction {
         let mut reaction = Reaction::default();
         let Some(slot) = self.slot_of(connection) else { return reaction };
@@ -29,7 +30,7 @@ impl Broker {
                 self.close(slot, Reason::PROTOCOL_ERROR, "AUTH without authentication method", &mut reaction);
             }
             Packet::Publish(_) | Packet::Oversized(..) => {
-                self.close(slot, Reason::IMPLEMENTATION_SPECIFIC, "PUBLISH out of place", &mut reaction)
+                self.close(slot, Reason::IMPLEMENTATION_SPECIFIC, "unexpected PUBLISH", &mut reaction)
             }
             Packet::Connack(_) | Packet::Suback(_) | Packet::Unsuback(_) | Packet::Pingresp => {
                 self.close(slot, Reason::PROTOCOL_ERROR, "a packet that only servers send", &mut reaction);
@@ -39,7 +40,8 @@ impl Broker {
         reaction
     }
 
-    /// PUBACK or PUBCOMP: the message is done with, also if the client says that it failed (MQTT 5.0 §4.3.2, §4.3.3).
+    /// Handles PUBACK or PUBCOMP, which completes the delivery even if it carries an error code (MQTT 5.0 §4.3.2,
+    /// §4.3.3).
     fn acknowledged(&mut self, slot: Slot, ack: &Ack, qos: QoS, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(known) = session.outgoing.find_sent(ack.packet_id) else { return };
@@ -59,13 +61,13 @@ impl Broker {
         self.done(slot, &delivery, reaction);
     }
 
-    /// PUBREC: from now on only PUBREL is sent, after it is on disk that it came.
+    /// Handles PUBREC. Replies with PUBREL once the receipt is on disk, and never sends the PUBLISH again.
     fn outgoing_received(&mut self, slot: Slot, ack: &Ack, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_ref() else { return };
         let version = connection.version;
         let Some(delivery) = session.outgoing.find_sent(ack.packet_id) else {
-            // Not ours, or not any more: let the client forget it as well (MQTT 5.0 §3.6.2.1).
+            // The packet ID is unknown. Send PUBREL so that the client releases it too (MQTT 5.0 §3.6.2.1).
             let reason = if version == Version::V5 { Reason::PACKET_ID_NOT_FOUND } else { Reason::SUCCESS };
             if !ack.reason.is_error() {
                 reaction.replies.push(Packet::Pubrel(self::ack(ack.packet_id, reason)));
@@ -89,7 +91,7 @@ impl Broker {
         reaction.replies.push(Packet::Pubrel(self::ack(ack.packet_id, Reason::SUCCESS)));
     }
 
-    /// DISCONNECT (MQTT 5.0 §3.14).
+    /// Handles DISCONNECT, which may change the session expiry and discard the will (MQTT 5.0 §3.14).
     fn disconnect(&mut self, now: Millis, slot: Slot, disconnect: &Disconnect, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         if let (Some(expiry_s), Some(connection)) = (disconnect.session_expiry_s, session.connection.as_ref()) {
@@ -106,7 +108,7 @@ impl Broker {
             session.expiry_s = expiry_s.min(self.limits.session_expiry_max_s);
         }
         if disconnect.reason == Reason::SUCCESS {
-            // [MQTT-3.14.4-3]; any other reason, 0x04 above all, leaves the will in force.
+            // Only a normal disconnect discards the will [MQTT-3.14.4-3]. Any other reason, notably 0x04, keeps it.
             self.set_will(slot, None, reaction);
         }
         self.detach(now, slot, false, reaction);

@@ -1,8 +1,8 @@
-//! What waits in all sessions together: how much of it is whose, and from whom it is taken when it is too much. [pure]
+//! Tracks the bytes queued in all sessions, and evicts messages when the total exceeds its limit. [pure]
 //!
-//! A session with a connection has [`Limits::guaranteed_bytes`](super::Limits) for itself. What it has beyond that, and all
-//! that waits for an absent one, is in a pot of [`Limits::max_total_bytes`](super::Limits). Who wants more than is left in it
-//! does not lose: the longest queues do, those of absent clients first.
+//! Each connected session may queue [`Limits::guaranteed_bytes`](super::Limits) for free. Anything beyond that, and
+//! everything queued for offline clients, counts against [`Limits::max_total_bytes`](super::Limits). When that budget
+//! is exhausted, the largest queues lose messages, starting with those of offline clients.
 
 use std::collections::BTreeSet;
 
@@ -11,26 +11,26 @@ use super::record::Millis;
 use super::session::{Session, Slot};
 use super::{Broker, Notice, Reaction};
 
-/// So many queues are looked at for something that can be dropped, the largest first: of messages that are under way none can.
+/// Maximum number of queues searched for an evictable message, largest first. Messages in flight cannot be evicted.
 const VICTIMS_MAX: usize = 8;
 
-/// A client whose messages were dropped for others is named this often at most.
+/// Minimum interval between two log notices about evictions from the same client's queue.
 const TELL_AFTER_MS: Millis = 60_000;
 
-/// The pot is called nearly full from 80 % on, and not again before it was below 70 %.
+/// Usage percentages at which the "nearly full" notice is logged and at which it is rearmed.
 const NEARLY_FULL: (usize, usize) = (80, 70);
 
-/// What of a session is booked in the sums.
+/// One session's contribution to the totals of [`QueueBudget`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Booked {
     messages: usize,
     bytes: usize,
-    /// Bytes in the pot.
+    /// Bytes that count against `max_total_bytes`.
     pub charge: usize,
-    /// Bytes of QoS 0.
+    /// Bytes of queued QoS 0 messages.
     unreliable: usize,
     absent: bool,
-    /// Bytes that it holds besides messages.
+    /// Bytes of session state other than messages.
     pub held: usize,
 }
 
@@ -44,32 +44,32 @@ impl Booked {
         Self { messages: session.outgoing.len(), bytes, charge, unreliable, absent, held }
     }
 
-    /// What one more message would add to the pot.
+    /// Returns how much a new message of `bytes` would add to the session's charge.
     fn more(&self, bytes: usize, guaranteed: usize) -> usize {
         let free = if self.absent { 0 } else { guaranteed };
         (self.bytes + bytes).saturating_sub(free) - self.charge
     }
 }
 
-/// All sessions' messages.
+/// Usage totals of all sessions, with their queues ranked for eviction.
 #[derive(Debug, Default)]
 pub(super) struct Pot {
     pub messages: usize,
     pub bytes: usize,
     pub charge: usize,
-    /// Bytes that sessions hold besides messages, beyond what each may.
+    /// Bytes of session state other than messages, beyond the guaranteed shares.
     pub held: usize,
-    /// Queues of QoS 1 and 2 that are in the pot: the absent last, and among them the largest.
+    /// QoS 1 and 2 queues that count against the budget. The largest queue of an offline client sorts last.
     queues: BTreeSet<(bool, usize, Slot)>,
-    /// The same of QoS 0.
+    /// QoS 0 queues that count against the budget, ordered by size.
     unreliable: BTreeSet<(usize, Slot)>,
     nearly_full: bool,
-    /// How many messages were taken out for others.
+    /// Total number of QoS 1 and 2 messages evicted to stay within the budget.
     evicted: u64,
 }
 
 impl Pot {
-    /// A session has something else than was booked.
+    /// Updates the totals and rankings after a session's usage changed from `old` to `new`.
     pub fn change(&mut self, slot: Slot, old: Booked, new: Booked) {
         self.messages = self.messages - old.messages + new.messages;
         self.bytes = self.bytes - old.bytes + new.bytes;
@@ -80,7 +80,6 @@ impl Pot {
         replace(&mut self.unreliable, unreliable(&old), unreliable(&new));
     }
 
-    /// How many messages were taken out for others so far.
     pub fn evicted(&self) -> u64 {
         self.evicted
     }
@@ -94,7 +93,7 @@ fn replace<T: Ord>(set: &mut BTreeSet<T>, old: Option<T>, new: Option<T>) {
 }
 
 impl Broker {
-    /// To be called after every change of what waits in a session or is held by it, and of whether it has a connection.
+    /// Recounts a session's usage. Must be called after every change to its queues, its state or its connection.
     pub(super) fn book(&mut self, slot: Slot) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let new = Booked::of(session, self.limits.guaranteed_bytes);
@@ -115,7 +114,8 @@ impl Broker {
         self.pot.change(slot, old, new);
     }
 
-    /// Makes room in the pot for a message of `bytes`. `reliable`: messages of QoS 1 and 2 may be dropped for it.
+    /// Evicts messages until one of `bytes` fits the budget, and returns whether it does. QoS 1 and 2 messages are
+    /// evicted only if `reliable` is set.
     pub(super) fn make_room(
         &mut self,
         now: Millis,
@@ -137,13 +137,13 @@ impl Broker {
         }
     }
 
-    /// A connection ended, or the limit is a smaller one now: what is too much goes.
+    /// Evicts messages until usage is within the budget, for example after a disconnect or a lowered limit.
     pub(super) fn fit_pot(&mut self, now: Millis, reaction: &mut Reaction) {
         while self.pot.charge > self.limits.max_total_bytes && self.evict(now, 0, true, reaction) {}
     }
 
-    /// Drops the oldest message of the largest queue: of QoS 0 first, then of an absent client, then of one that has more than
-    /// `charge` in the pot.
+    /// Evicts the oldest message of the largest queue. Prefers QoS 0 queues, then offline clients, then clients charged
+    /// more than `charge`.
     fn evict(&mut self, now: Millis, charge: usize, reliable: bool, reaction: &mut Reaction) -> bool {
         if let Some(&(_, slot)) = self.pot.unreliable.last() {
             let connection = self.sessions.get_mut(slot).and_then(|session| session.connection.as_mut());
@@ -177,7 +177,7 @@ impl Broker {
         true
     }
 
-    /// Says once that the pot is nearly full.
+    /// Emits a notice when usage crosses the "nearly full" threshold.
     pub(super) fn watch_pot(&mut self, reaction: &mut Reaction) {
         let (bytes, bytes_max) = (self.pot.charge, self.limits.max_total_bytes);
         let percent = |percent: usize| bytes_max / 100 * percent;
@@ -189,7 +189,7 @@ impl Broker {
         }
     }
 
-    /// What is booked, and what there is.
+    /// Returns the tracked totals and a fresh recount, for comparison.
     #[cfg(test)]
     pub(super) fn books(&self) -> [(usize, usize, usize, usize); 2] {
         let mut there = (0, 0, 0, 0);

@@ -1,4 +1,4 @@
-//! PUBLISH from clients, and what becomes of it once it is stored (MQTT 5.0 §3.3, §4.3). [pure]
+//! Handles PUBLISH from clients, and acknowledges each message once it is stored (MQTT 5.0 §3.3, §4.3). [pure]
 
 use std::sync::Arc;
 
@@ -14,16 +14,16 @@ use super::{
 use crate::packet::{Packet, PacketId, Publish, QoS, Reason, Version};
 use tidegate_common::event::topic;
 
-/// What is done with a PUBLISH that may not be taken.
+/// The result of the topic and permission checks on a PUBLISH.
 enum Verdict {
     Take,
     Refuse(Reason),
-    /// Acknowledged, and forgotten.
+    /// Acknowledge the message, but discard it.
     Ignore,
 }
 
 impl Broker {
-    /// A PUBLISH came. Its records have to be on disk before [`Self::stored`] is told of it.
+    /// Handles a PUBLISH. The returned records must be on disk before [`Self::stored`] is called for it.
     pub fn publish(&mut self, now: Millis, connection: ConnectionId, publish: Publish) -> (Published, Reaction) {
         let mut reaction = Reaction::default();
         let published = match self.slot_of(connection) {
@@ -37,8 +37,10 @@ impl Broker {
         (published, reaction)
     }
 
-    /// A PUBLISH came that the shell would rather not take, for a client of 5.0: QoS 1 and 2 are told `reason`. A QoS 2
-    /// message that may have been stored before a crash is taken all the same, or it could come twice.
+    /// Rejects a PUBLISH from an MQTT 5.0 client, replying with `reason` for QoS 1 and 2.
+    ///
+    /// A QoS 2 message that may have been stored before a crash is accepted anyway, because rejecting it could cause a
+    /// duplicate.
     pub fn publish_refused(
         &mut self,
         now: Millis,
@@ -56,8 +58,10 @@ impl Broker {
         (published.unwrap_or(Published::Answered), reaction)
     }
 
-    /// Answers a PUBLISH that is too large, and came without its payload, in its turn. Returns the topic, a topic alias resolved; `None`:
-    /// the connection is closed. Unlike [`Self::publish_refused`] it cannot take a QoS 2 message that may have been stored before.
+    /// Rejects an oversized PUBLISH whose payload was skipped, keeping acknowledgments in order.
+    ///
+    /// Returns the topic with its alias resolved, or `None` if the connection is closed. Unlike
+    /// [`Self::reject_publish`], this cannot accept a QoS 2 message that may already be stored.
     pub fn publish_oversized(
         &mut self,
         now: Millis,
@@ -75,14 +79,16 @@ impl Broker {
         (topic, reaction)
     }
 
-    /// By the packet id alone: its topic may be an alias. Taken for one that it is not, it is not refused.
+    /// Returns `true` if an intent exists for this QoS 2 packet. Compares only the packet ID, because the topic may be
+    /// an alias. A false match merely skips the rejection.
     fn is_intended(&mut self, slot: Slot, publish: &Publish) -> bool {
         let session = self.sessions.get_mut(slot);
         let incoming = session.zip(publish.packet_id).and_then(|(session, id)| session.inbound.get_mut(id));
         publish.qos == QoS::ExactlyOnce && incoming.is_some_and(|incoming| incoming.stage == Stage::Intended)
     }
 
-    /// `None`: answered, dropped, or the connection is closed.
+    /// Validates a PUBLISH and starts processing it. Returns `None` if it was rejected or dropped, or the connection
+    /// was closed.
     fn arrived(
         &mut self,
         now: Millis,
@@ -150,7 +156,7 @@ impl Broker {
         }
     }
 
-    /// The topic of a PUBLISH, its alias resolved or learnt (MQTT 5.0 §3.3.2.3.4).
+    /// Returns the topic of a PUBLISH, resolving or registering its topic alias (MQTT 5.0 §3.3.2.3.4).
     fn topic(&mut self, now: Millis, slot: Slot, publish: &Publish, reaction: &mut Reaction) -> Option<Arc<str>> {
         let alias = publish.properties.as_deref().and_then(|p| p.topic_alias);
         let Some(alias) = alias else {
@@ -169,7 +175,7 @@ impl Broker {
             let connection = self.sessions.get(slot)?.connection.as_ref()?;
             let known = connection.aliases_in.get(at).cloned().flatten();
             if known.is_none() {
-                // 0x94 is for values out of range only (§3.3.4, [MQTT-4.13.1-1]).
+                // Reason code 0x94 applies only to aliases that are out of range (§3.3.4, [MQTT-4.13.1-1]).
                 self.close(slot, Reason::PROTOCOL_ERROR, "unknown topic alias", reaction);
             }
             return known;
@@ -177,7 +183,8 @@ impl Broker {
         self.learn_alias(now, slot, at, &publish.topic, reaction).then(|| publish.topic.clone())
     }
 
-    /// Whether there is room for it. Without it, later messages would come under the topic that had the alias before.
+    /// Registers a topic alias, or closes the connection and returns `false` if it does not fit. Ignoring the alias
+    /// would send later messages to its previous topic.
     fn learn_alias(&mut self, now: Millis, slot: Slot, at: usize, topic: &Arc<str>, reaction: &mut Reaction) -> bool {
         if topic.len() > KEPT_TOPIC_BYTES_MAX {
             self.close(slot, Reason::QUOTA_EXCEEDED, "topic alias for a topic of more than 1024 bytes", reaction);
@@ -190,7 +197,7 @@ impl Broker {
         let new = held::alias_bytes(topic) + places * size_of::<Option<Arc<str>>>();
         if !self.may_hold(slot, new.saturating_sub(old)) {
             self.tell_limit(now, slot, Limited::Alias, topic, reaction);
-            self.close(slot, Reason::QUOTA_EXCEEDED, "no room for a topic alias", reaction);
+            self.close(slot, Reason::QUOTA_EXCEEDED, "not enough memory for a topic alias", reaction);
             return false;
         }
         let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) else { return false };
@@ -207,26 +214,29 @@ impl Broker {
             return Verdict::Ignore;
         };
         if topic.starts_with('$') {
-            // §4.7.2: these are the server's. 3.1.1 cannot be told; to close the connection would only bring the
-            // message back, and nobody else is allowed it either [MQTT-3.3.5-2].
+            // `$` topics are reserved for the server (§4.7.2). MQTT 3.1.1 has no error reply, and closing the
+            // connection would only cause a retransmission. No client may publish there, so the message is ignored
+            // [MQTT-3.3.5-2].
             return match connection.version {
                 Version::V5 => Verdict::Refuse(Reason::TOPIC_NAME_INVALID),
                 Version::V311 => Verdict::Ignore,
             };
         }
         if topic::check_name(topic).is_err() {
-            // Of what the decoder lets through that is too many levels. §3.4.2.1 has a code; 3.1.1 does not.
+            // After decoding, this can only mean too many levels. MQTT 5.0 has a reason code (§3.4.2.1), 3.1.1 does
+            // not.
             return Verdict::Refuse(Reason::TOPIC_NAME_INVALID);
         }
         if !connection.rules.may_publish(topic) {
-            // 3.1.1 is not told: an acknowledgement, or the end of the connection [MQTT-3.3.5-2], which would bring the
-            // message back before all others.
+            // MQTT 3.1.1 allows either an acknowledgment or a disconnect [MQTT-3.3.5-2]. We acknowledge, because after
+            // a disconnect the client would resend this message ahead of all others.
             return Verdict::Refuse(Reason::NOT_AUTHORIZED);
         }
         Verdict::Take
     }
 
-    /// A packet id that is in use: what that means. `None`: it is not, or the QoS 2 packet is stored anew.
+    /// Handles a PUBLISH whose packet ID is already in use. Returns `None` if the ID is free or the QoS 2 message must
+    /// be stored again.
     fn known(
         &mut self,
         now: Millis,
@@ -247,9 +257,9 @@ impl Broker {
                 Some(Published::Answered)
             }
             Stage::Received | Stage::Intended => {
-                // A client that has forgotten its QoS 2 exchange and counts from 1 again, whatever [MQTT-2.3.1-4] says: this is
-                // another message, and to acknowledge it for the first would lose it. To close the connection would bring it
-                // back with the same packet, for good.
+                // The client lost its QoS 2 state and reuses the ID, despite [MQTT-2.3.1-4]. This is a different
+                // message, and treating it as a duplicate would lose it. Closing the connection would make the client
+                // resend it endlessly.
                 session.inbound.remove(id);
                 if let Some(connection) = session.connection.as_mut() {
                     connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
@@ -261,18 +271,22 @@ impl Broker {
             }
             _ if same => Some(Published::Pending),
             _ => {
-                // [MQTT-2.2.1-3]: it is not free before the exchange has ended.
+                // A packet ID is not free until its exchange has ended [MQTT-2.2.1-3].
                 self.close(slot, Reason::PROTOCOL_ERROR, "packet identifier in use", reaction);
                 Some(Published::Answered)
             }
         }
     }
 
-    /// One more QoS 2 message under way (MQTT 5.0 §4.9); 3.1.1 has no such limit, but what is not released is bounded over all
-    /// connections of the session.
+    /// Counts a QoS 2 message against the receive maximum (MQTT 5.0 §4.9), and closes the connection if that is
+    /// exceeded.
     ///
-    /// QoS 1 ends without the client, and the shell reads no faster than it stores: whatever is sent beyond the window
-    /// [MQTT-3.3.4-7] just waits. MQTT.js sends all that it has at once (seen in 5.16), and would be cut off with it again and again.
+    /// MQTT 3.1.1 has no receive maximum, but unreleased messages are still bounded across all connections of the
+    /// session.
+    ///
+    /// QoS 1 is not checked. It completes without the client, and the caller reads no faster than it stores, so
+    /// messages beyond the window [MQTT-3.3.4-7] simply wait. MQTT.js sends its whole backlog immediately (seen in
+    /// 5.16), and would otherwise be disconnected repeatedly.
     fn spend_quota(&mut self, slot: Slot, id: PacketId, reaction: &mut Reaction) -> bool {
         let Some(session) = self.sessions.get_mut(slot) else { return false };
         let unreleased_max = UNRELEASED_FACTOR * usize::from(self.limits.receive_max);
@@ -291,13 +305,13 @@ impl Broker {
                 true
             }
             None => {
-                self.close(slot, Reason::RECEIVE_MAXIMUM_EXCEEDED, "more messages under way than allowed", reaction);
+                self.close(slot, Reason::RECEIVE_MAXIMUM_EXCEEDED, "more messages in flight than allowed", reaction);
                 false
             }
         }
     }
 
-    /// A QoS 1 or 2 message that is taken: it is stored next.
+    /// Accepts a QoS 1 or 2 message for storing, unless a limit on retained messages or session memory rejects it.
     fn begin(
         &mut self,
         now: Millis,
@@ -310,10 +324,10 @@ impl Broker {
         let (bytes, empty) = (retained::bytes(&message), message.payload.is_empty());
         let room = !message.retain || self.may_retain(Some(slot), &message.topic, bytes, empty);
         let version = self.sessions.get(slot).and_then(|s| s.connection.as_ref()).map(|c| c.version);
-        // QoS 2 under a name that it had before may be stored: to refuse it now would make a second message of it.
+        // A QoS 2 message that already has an event ID may be stored, so rejecting it now could cause a duplicate.
         let again = self.sessions.get(slot).is_some_and(|session| session.inbound.knows(packet_id));
         if !room && version == Some(Version::V5) && !again {
-            // Who is there gets it once: QoS 2 that is refused may come again.
+            // Current subscribers still get a QoS 1 message. QoS 2 is withheld, because the client may send it again.
             if message.qos == QoS::AtLeastOnce {
                 self.deliver(now, &message, Some(slot), reaction);
             } else {
@@ -332,9 +346,9 @@ impl Broker {
             let incoming = Incoming { packet_id, qos, stage, digest, name: None, again, upstream, message: None };
             let Some(session) = self.sessions.get_mut(slot) else { return Published::Answered };
             session.inbound.put_unanswered(incoming);
-            // §3.3.1.1: only what was sent before has the flag.
+            // Only retransmissions have the DUP flag (§3.3.1.1).
             if dup && self.handed.take(&session.name(), packet_id, digest) {
-                // The acknowledgement promises what was written then.
+                // Make the acknowledgment wait until the records of the first delivery are on disk.
                 reaction.records.push(Record::Time(now));
             } else {
                 self.deliver(now, &message, Some(slot), reaction);
@@ -351,7 +365,8 @@ impl Broker {
         Published::New { message, name }
     }
 
-    /// A message that has to wait until there is less of what is kept; what 3.1.1 cannot be told ends the connection.
+    /// Rejects a message temporarily because a memory limit is reached. MQTT 3.1.1 has no error reply, so those clients
+    /// are disconnected.
     fn no_room(
         &mut self,
         now: Millis,
@@ -362,15 +377,16 @@ impl Broker {
     ) {
         self.tell_limit(now, slot, what, &message.topic, reaction);
         let words = match what {
-            Limited::Retained => "the gateway has no room to keep it; see mqtt.max_retained, mqtt.max_retained_bytes",
-            _ => "the gateway has no room to keep it; see mqtt.max_state_bytes",
+            Limited::Retained => "the limit for retained messages is reached; see mqtt.max_retained, mqtt.max_retained_bytes",
+            _ => "the memory limit for session state is reached; see mqtt.max_state_bytes",
         };
         reaction.words.push((id, words));
         let stage = Stage::Refused(Unstored::for_now(Reason::QUOTA_EXCEEDED));
         self.decline(now, slot, id, message.qos, stage, reaction);
     }
 
-    /// QoS 2: gives it its name, or finds it.
+    /// Registers a QoS 2 message and returns its event ID, reusing an existing one. Only persistent sessions get event
+    /// IDs.
     fn intend(
         &mut self,
         slot: Slot,
@@ -399,7 +415,7 @@ impl Broker {
         name.map(|number| EventName { session: session.id, number })
     }
 
-    /// Answers without storing, in its turn.
+    /// Queues the reply to a message that will not be stored, keeping acknowledgments in order.
     fn decline(
         &mut self,
         now: Millis,
@@ -420,7 +436,8 @@ impl Broker {
         self.answer(now, slot, reaction);
     }
 
-    /// These are stored, or cannot be: PUBACK and PUBREC in the order of arrival [MQTT-4.6.0-2], [MQTT-4.6.0-3].
+    /// Handles the results of storing messages, and sends PUBACK and PUBREC in order of arrival [MQTT-4.6.0-2],
+    /// [MQTT-4.6.0-3].
     pub fn stored(
         &mut self,
         now: Millis,
@@ -444,8 +461,8 @@ impl Broker {
         reaction
     }
 
-    /// Nobody can be answered any more. That QoS 2 messages are stored counts all the same: the outbox knows their names for a
-    /// while only, and they may come again long after that.
+    /// Records which QoS 2 messages were stored after their connection closed. The outbox remembers event IDs only for
+    /// a while, and a retransmission may arrive much later.
     fn stored_late(
         &mut self,
         connection: ConnectionId,
@@ -466,7 +483,7 @@ impl Broker {
         }
     }
 
-    /// Gives the answers that are due.
+    /// Sends all acknowledgments that are ready, in order of arrival.
     fn answer(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
         while let Some(session) = self.sessions.get_mut(slot) {
             let persistent = session.persistent.then_some(session.id);
@@ -475,18 +492,20 @@ impl Broker {
             let (packet_id, qos, stage) = (incoming.packet_id, incoming.qos, incoming.stage);
             let sent_before = incoming.again;
             let refused = match (stage, connection.version) {
-                // It has no negative answer. For one that will never be taken the positive one: the shell has counted it.
+                // MQTT 3.1.1 has no negative acknowledgment, so permanent failures are acknowledged. The caller has
+                // counted them.
                 (Stage::Refused(unstored), Version::V311) if unstored.for_good => None,
                 (Stage::Refused(unstored), Version::V311) => {
-                    // "Taken" would be a lie: the message comes again with a new connection.
+                    // An acknowledgment would lose the message. Disconnect, so that the client sends it again.
                     self.hand_over(slot);
                     self.close(slot, unstored.reason, "message refused", reaction);
                     return;
                 }
                 (Stage::Refused(unstored), Version::V5) if unstored.unsure && sent_before => {
-                    // Its client would send what it takes for refused as a new message. So it keeps its name, and comes again.
+                    // After a rejection the client would resend this as a new message. Disconnect instead, so that the
+                    // retransmission keeps its event ID.
                     self.hand_over(slot);
-                    self.close(slot, unstored.reason, "nobody can tell whether the message is stored", reaction);
+                    self.close(slot, unstored.reason, "cannot determine whether the message was stored", reaction);
                     return;
                 }
                 (Stage::Refused(unstored), Version::V5) => Some(unstored.reason),
@@ -511,7 +530,7 @@ impl Broker {
             let message = incoming.message.take();
             reaction.replies.push(Packet::Pubrec(ack(packet_id, Reason::SUCCESS)));
             let received = persistent.map(|session| (session, packet_id));
-            // Storing it may have taken longer than its publisher stayed an operator.
+            // The publisher may have lost its operator role while the message was being stored.
             let message = message.filter(|message| !self.is_withdrawn(message));
             match (message, received) {
                 _ if again => {}
@@ -522,7 +541,7 @@ impl Broker {
         }
     }
 
-    /// What local subscribers have and the client will send again: they need not get it again.
+    /// Remembers the unacknowledged QoS 1 messages, so that local subscribers do not get their retransmissions.
     pub(super) fn hand_over(&mut self, slot: Slot) {
         let Some(session) = self.sessions.get(slot) else { return };
         let name = session.name();
@@ -531,7 +550,7 @@ impl Broker {
         }
     }
 
-    /// PUBREL: the exchange ends, the packet id is free (MQTT 5.0 §4.3.3).
+    /// Handles PUBREL, which completes a QoS 2 exchange and frees its packet ID (MQTT 5.0 §4.3.3).
     pub(super) fn released(&mut self, slot: Slot, packet_id: PacketId, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_mut() else { return };
@@ -556,7 +575,7 @@ impl Broker {
     }
 }
 
-/// What counts of a PUBLISH packet besides its message.
+/// The fields of a PUBLISH that are needed to recognize a retransmission.
 struct Arrival {
     packet_id: PacketId,
     dup: bool,

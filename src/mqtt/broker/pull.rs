@@ -1,7 +1,8 @@
-//! Retained messages for new subscriptions: fetched when the client can take them, so that they need no queue. [pure]
+//! Delivers retained messages to new subscriptions. They are fetched as the client can accept them, so they need no
+//! queue. [pure]
 //!
-//! A search looks at so many topics in one turn and goes on where it was in the next: ten thousand filters over ten thousand
-//! messages hold up nobody but who asked for it.
+//! Each call searches a bounded number of topics and resumes there on the next. A search with 10,000 filters over
+//! 10,000 messages therefore delays only the client that requested it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,33 +19,35 @@ use crate::topic::Filter;
 use crate::topic::filter::matches;
 use crate::topic::retained::Cursor;
 
-/// Most topics that are looked at in one turn of a client: less than a millisecond.
+/// Maximum number of topics searched for one client per call, which takes less than a millisecond.
 pub(super) const STEPS_MAX: usize = 1_000;
 
-/// Bytes of a subscription identifier.
+/// Size of a subscription identifier, in bytes.
 const ID_BYTES: usize = size_of::<u32>();
 
-/// Most retained messages that a session has got before their turn and has to remember for that: two kilobytes. Beyond it they come
-/// in their turn.
+/// Maximum number of retained messages that a session may receive ahead of the search. Tracking them takes 2 KB.
+/// Further ones are delivered when the search reaches them.
 const AHEAD_MAX: usize = 250;
 
-/// What a subscription has still to get of the retained messages.
+/// The progress of delivering retained messages to one new subscription.
 #[derive(Debug)]
 struct Pull {
     options: Options,
     cursor: Cursor,
-    /// Later ones have come to it like any other message.
+    /// Messages retained from this ID on are skipped, because the subscription received them live.
     before: MessageId,
-    /// These came before their turn, by [`Kept::since`].
+    /// Messages already delivered ahead of the cursor, identified by [`RetainedMessage::since`].
     ahead: Vec<MessageId>,
 }
 
-/// The subscriptions of a session that have still to get retained messages, by filter: a client may subscribe to thousands at once, and
-/// each message for it asks whether an older one has to go first.
+/// A session's unfinished retained deliveries, indexed by filter.
+///
+/// A client may subscribe to thousands of filters at a time, and every live message must check whether an older
+/// retained one has to go first.
 #[derive(Debug, Default)]
 pub(super) struct Pulls {
     by_filter: BTreeMap<Box<str>, Pull>,
-    /// How many messages came before their turn.
+    /// Total number of messages delivered ahead of the cursors.
     ahead: usize,
 }
 
@@ -59,14 +62,14 @@ impl Pulls {
         }
     }
 
-    /// From the beginning, if there is one.
+    /// Starts the delivery for `filter`, restarting it if one is in progress.
     fn begin(&mut self, filter: &str, options: Options, before: MessageId) {
         self.remove(filter);
         let pull = Pull { options, cursor: Cursor::default(), before, ahead: Vec::new() };
         self.by_filter.insert(filter.into(), pull);
     }
 
-    /// The one whose turn it is.
+    /// Returns the delivery that is currently being served.
     fn first(&self) -> Option<(&str, &Pull)> {
         self.by_filter.first_key_value().map(|(filter, pull)| (&**filter, pull))
     }
@@ -77,7 +80,7 @@ impl Pulls {
         }
     }
 
-    /// The one of `filter`, if it has still to come to what is retained on `topic` since then.
+    /// Returns the delivery for `filter` if it has yet to send the message retained on `topic`.
     fn owing(&self, filter: &str, topic: &str, since: MessageId) -> Option<&Pull> {
         let owes = |pull: &&Pull| {
             since < pull.before
@@ -96,18 +99,18 @@ impl Pulls {
     }
 }
 
-/// What became of an attempt to fetch one more.
+/// The result of an attempt to queue the next retained message.
 enum Pulled {
     Some,
-    /// There is no room for it, or no step left.
+    /// The queue is full, or the search used up its steps.
     Later,
-    /// The front one of the pulls is done.
+    /// The current subscription has received all its retained messages.
     Done,
 }
 
 impl Broker {
-    /// These subscriptions get the retained messages (MQTT 5.0 §3.3.1.3), from the beginning if they were getting them;
-    /// shared ones get none (§4.8.2).
+    /// Starts or restarts retained delivery for these subscriptions (MQTT 5.0 §3.3.1.3). Shared subscriptions get no
+    /// retained messages (§4.8.2).
     pub(super) fn begin_pulls(&mut self, slot: Slot, subscriptions: Vec<(String, Options)>, reaction: &mut Reaction) {
         let before = self.new_message_id();
         let Some(session) = self.sessions.get_mut(slot) else { return };
@@ -121,8 +124,8 @@ impl Broker {
         }
     }
 
-    /// Fetches retained messages while the client's window has room. `anyway`: one also behind what waits already, or who
-    /// always has something waiting would never get any.
+    /// Queues retained messages while the client's window has room. With `anyway`, one is queued even if the window is
+    /// full, so that a busy client is not starved.
     pub(super) fn pull(&mut self, now: Millis, slot: Slot, anyway: bool, steps: &mut usize, reaction: &mut Reaction) {
         let mut anyway = anyway;
         while *steps > 0 {
@@ -187,8 +190,10 @@ impl Broker {
         Pulled::Some
     }
 
-    /// `live` is next for a session. What it has still to get of the retained messages on that topic goes first, or the older value
-    /// would come after the newer one [MQTT-4.6.0-6]; where there is no room for both it comes in its turn.
+    /// Queues a pending retained message on the topic of `live` first, so that the older value cannot follow the newer
+    /// one [MQTT-4.6.0-6].
+    ///
+    /// If there is no room for both, the retained message is delivered when the search reaches it.
     pub(super) fn pull_ahead(&mut self, now: Millis, slot: Slot, live: &Message, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get(slot).filter(|session| !session.pulls.is_empty()) else { return };
         let Some((kept, _)) = self.retained.get(&live.topic).filter(|(kept, _)| self.may_hand_out(kept)) else {
@@ -210,7 +215,8 @@ impl Broker {
         }
     }
 
-    /// How a pull gets `message`, which is retained on the topic of `live`, if it has still to get that and can take both.
+    /// Returns the subscription's options if it still needs the retained `message`, and the session has room for both
+    /// that and `live`.
     fn owed_ahead(
         &self,
         slot: Slot,
@@ -243,11 +249,13 @@ impl Broker {
         }
     }
 
-    /// Nobody else loses anything for a retained message, but for the first: where the pot is full, they come one at a time. Where
-    /// nothing of the pot can be had, that one has to wait.
+    /// Returns `true` if a retained message of `bytes` can be queued now.
+    ///
+    /// QoS 1 and 2 messages of other clients are evicted only if this session's queue is empty. With a full budget,
+    /// retained messages thus go out one at a time, and wait if nothing can be evicted.
     fn has_room_to_pull(&mut self, now: Millis, slot: Slot, bytes: usize, reaction: &mut Reaction) -> bool {
         let first = self.sessions.get(slot).is_some_and(|session| session.outgoing.len() == 0);
-        // One that is larger than the pot goes when there is nothing in it.
+        // A message larger than the whole budget is sent once the budget is unused.
         let alone = first && self.pot.charge == 0;
         let room = alone || self.has_room(slot, bytes) && self.make_room(now, slot, bytes, first, reaction);
         reaction.later |= first && !room;

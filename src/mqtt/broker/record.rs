@@ -1,4 +1,4 @@
-//! What of the broker's state is put on disk, as changes: applied in order they give the state again. [pure]
+//! The journal records of the broker. Replaying them in order restores its persistent state. [pure]
 
 use std::sync::Arc;
 
@@ -6,44 +6,44 @@ use bytes::Bytes;
 
 use crate::packet::{FilterOptions, PacketId, Properties, QoS};
 
-/// Names a session for good: a session that ended and a later one of the same client differ.
+/// A permanent session ID. A later session of the same client gets a different one.
 pub type SessionId = u64;
 
-/// Names a message that was queued or retained.
+/// The ID of a queued or retained message. IDs increase over time.
 pub type MessageId = u64;
 
-/// A point on the broker's own time line, in milliseconds. It never goes back, also across restarts: the shell starts it at the
-/// wall clock or the last recorded time, whichever is later, and moves it with the steady clock. So a gateway
-/// that boots in 1970 expires nothing early.
+/// A point on the broker's timeline in milliseconds, which never goes backward, even across restarts.
+///
+/// The caller starts at the later of the wall clock and the last recorded time, and advances with the monotonic clock.
+/// A gateway that boots in 1970 therefore expires nothing early.
 pub type Millis = u64;
 
-/// A message as it is kept: for absent subscribers, as retained, as will.
+/// An application message as the broker stores it: queued, retained, or as a will.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Topic name.
     pub topic: Arc<str>,
-    /// As published.
     pub qos: QoS,
-    /// As published.
     pub retain: bool,
-    /// Application message.
     pub payload: Bytes,
-    /// As published, without topic alias and subscription identifiers.
+    /// The published properties, without topic alias and subscription identifiers.
     pub properties: Option<Box<Properties>>,
-    /// When it is no longer delivered (message expiry interval, counted from its arrival).
+    /// The time of arrival plus the message expiry interval, if there is one.
     pub expires_at: Option<Millis>,
-    /// The identity that published it, where that counts when the message is handed out later; see
+    /// The publishing identity, set only if its permissions must be checked again on delivery. See
     /// [`Broker::publisher`](super::Broker).
     pub publisher: Option<Arc<str>>,
 }
 
-/// The device whose messages are on this topic by default: `devices/{device}/…`.
+/// Returns the device name from a topic of the form `devices/{device}/…`.
 pub fn device_of(topic: &str) -> Option<&str> {
     topic.strip_prefix("devices/")?.split('/').next().filter(|device| !device.is_empty())
 }
 
-/// Tells whether a packet that comes again under its id is the same message: a client that lost its state begins with id 1
-/// again. Checksums, for nobody gains from a message that looks like another one of his own. 0 means that it is not known.
+/// Hashes a message, to tell a retransmission from a new message that reuses the packet ID after the client lost its
+/// state.
+///
+/// CRC32 is enough, since a client gains nothing from a collision with its own message. Never returns 0, which means
+/// unknown.
 pub fn digest(topic: &str, payload: &[u8]) -> u64 {
     let mut of_topic = crc32fast::Hasher::new();
     of_topic.update(topic.as_bytes());
@@ -52,20 +52,21 @@ pub fn digest(topic: &str, payload: &[u8]) -> u64 {
     digest.max(1)
 }
 
-/// One change of the state. A record that is lost with a power cut was never answered.
+/// One change to the broker's persistent state. A record lost in a power failure was never acknowledged to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// The whole of a session, instead of all that was said of it before: a new session, or the journal being tidied.
+    /// A full snapshot of a session that replaces its earlier records. Written for new sessions and during compaction.
     Session(Box<SessionState>),
-    /// The session is over; everything of it goes.
+    /// The session ended, and all its state is discarded.
     SessionEnded {
         session: SessionId,
     },
-    /// The connection ended or began; the session ends at `expires_at` unless resumed (`None`: it is in use or never ends).
+    /// The client connected or disconnected. The session ends at `expires_at`, which is `None` if it is connected or
+    /// never expires.
     SessionExpiry {
         session: SessionId,
         expires_at: Option<Millis>,
-        /// What counts from the end of the connection, also if a crash ends it; `u32::MAX`: never ends.
+        /// Session expiry interval in seconds, counted from a disconnect or crash. `u32::MAX` means never.
         expiry_s: u32,
     },
     Subscribed {
@@ -77,128 +78,133 @@ pub enum Record {
         session: SessionId,
         filter: String,
     },
-    /// A QoS 2 packet was received and is about to be stored upstream under the name `name`: the same packet
-    /// sent again after a crash gets the same name, and the outbox takes it once. On disk before the outbox is asked: after a
-    /// power cut the message would get another name.
+    /// A QoS 2 message is about to be stored in the outbox under the given event number.
+    ///
+    /// A retransmission after a crash gets the same event ID, so the outbox deduplicates it. This record must be on
+    /// disk before the outbox append, or a power failure would give the message a new ID.
     Intent {
         session: SessionId,
         packet_id: PacketId,
         name: u64,
-        /// See [`digest`].
+        /// Hash of the message, from [`digest`].
         digest: u64,
     },
-    /// It is stored upstream, but its connection was gone by then: sent again, it is handed to subscribers and answered.
+    /// A QoS 2 message reached the outbox after its connection closed. A retransmission is only delivered locally and
+    /// acknowledged.
     Stored {
         session: SessionId,
         packet_id: PacketId,
     },
-    /// It is stored; sent again, it is answered and not stored again.
+    /// A QoS 2 message is stored and delivered. A retransmission is only acknowledged.
     Received {
         session: SessionId,
         packet_id: PacketId,
     },
-    /// PUBREL came (or the publish was refused): the packet id is free again.
+    /// A QoS 2 packet ID is free again, after PUBREL or a rejection.
     Released {
         session: SessionId,
         packet_id: PacketId,
     },
-    /// A message waits for these sessions. Queues are in the order of the ids; one that is there already is replaced. A session that
-    /// gets the message by a shared subscription as well is there more than once (MQTT 5.0 §4.8.2), each time with another id.
+    /// A message was queued for these sessions.
+    ///
+    /// Queues are ordered by message ID, and an entry with the same ID is replaced. A session that also matches through
+    /// a shared subscription is listed more than once, each time with a different ID (MQTT 5.0 §4.8.2).
     Queued {
         id: MessageId,
         message: Arc<Message>,
         to: Vec<Waiting>,
-        /// It came with QoS 2 under this packet id: also what `Received` says. In one record, because a power cut between
-        /// the two would lose the message or double it.
+        /// The sender's session and packet ID for QoS 2, which makes this a `Received` record too. With two records, a
+        /// power failure could lose or duplicate the message.
         received: Option<(SessionId, PacketId)>,
-        /// It waited in this session under this id, and does so no more: another member of the shared subscription takes
-        /// it over. In one record, for the same reason.
+        /// The session and message ID from which a shared subscription's message was reassigned. Part of this record,
+        /// so that the move is atomic.
         moved: Option<(SessionId, MessageId)>,
     },
-    /// Outgoing QoS 2 messages up to this one are about to be sent for the first time. On disk before they leave: one that
-    /// was sent belongs to its session, one that was not may still expire, or go to another member of the shared subscription.
+    /// Outgoing QoS 2 messages up to `through` are about to be sent for the first time.
+    ///
+    /// This record must be on disk first: a sent message is bound to its session, while an unsent one may still expire
+    /// or be reassigned.
     OutgoingSent {
         session: SessionId,
         through: MessageId,
     },
-    /// PUBREC came for an outgoing QoS 2 message: from now on PUBREL is sent.
+    /// PUBREC arrived for an outgoing QoS 2 message, so only PUBREL is sent from now on.
     OutgoingReceived {
         session: SessionId,
         id: MessageId,
     },
-    /// An outgoing message is done with: acknowledged, expired, or given up.
+    /// An outgoing message left the queue because it was acknowledged, expired or dropped.
     OutgoingDone {
         session: SessionId,
         id: MessageId,
     },
-    /// `None`: no longer retained.
+    /// Sets the retained message of a topic, or deletes it if `message` is `None`.
     Retained {
         topic: Arc<str>,
         message: Option<Arc<Message>>,
     },
-    /// The will of a connection with delay or of a persistent session, so that it is published although the gateway was
-    /// killed; `None`: none any more.
+    /// Sets or clears the will of a persistent session, or a delayed will, so that it is published even after a crash.
     Will {
         session: SessionId,
         will: Option<(Arc<Message>, u32)>,
         due_at: Option<Millis>,
     },
-    /// What time it is; written now and then.
+    /// The current time on the broker's timeline, written periodically.
     Time(Millis),
 }
 
-/// How a queued message waits in one session.
+/// One session's delivery state for a queued message, as stored in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiting {
-    /// Whose queue.
     pub session: SessionId,
-    /// 1 or 2.
+    /// The QoS of the delivery, either 1 or 2.
     pub qos: QoS,
-    /// Retain flag of the delivery.
+    /// The RETAIN flag to send to this subscriber.
     pub retain: bool,
-    /// For QoS 2 the packet id is fixed when the message is queued: after a crash it must be sent under the same one.
+    /// The packet ID of a QoS 2 delivery. It is fixed when the message is queued, because it must not change after a
+    /// crash.
     pub packet_id: Option<PacketId>,
-    /// Subscription identifiers of the delivery.
     pub subscription_ids: Vec<u32>,
-    /// PUBREC has come.
+    /// Whether the client has replied with PUBREC.
     pub received: bool,
-    /// QoS 2: it was sent, or may have been.
+    /// Whether a QoS 2 message may already have been sent.
     pub sent: bool,
-    /// The shared subscription that it came by, as subscribed to.
+    /// The full filter of the shared subscription that matched, if any.
     pub share: Option<Arc<str>>,
-    /// Its own id, where the message is there for this session before. See [`Record::Queued`].
+    /// A separate message ID, if this is an additional copy for the same session. See [`BrokerRecord::Queued`].
     pub id: Option<MessageId>,
 }
 
-/// A QoS 2 packet that is not answered yet.
+/// An incoming QoS 2 message that has an event ID but has not been acknowledged yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Intent {
     pub packet_id: PacketId,
     pub name: u64,
-    /// See [`digest`].
+    /// Hash of the message, from [`digest`].
     pub digest: u64,
-    /// What [`Record::Stored`] says.
+    /// Whether the outbox has the message. See [`BrokerRecord::Stored`].
     pub stored: bool,
 }
 
-/// The whole of a session.
+/// A snapshot of a session's persistent state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionState {
     pub session: SessionId,
     pub client_id: String,
-    /// Name of the identity that it belongs to; empty: anonymous.
+    /// Name of the session's identity, empty if anonymous.
     pub owner: String,
-    /// `None`: it is in use or never ends.
+    /// When the session expires, or `None` if it is connected or never expires.
     pub expires_at: Option<Millis>,
-    /// Seconds, as granted last; counted from the end of its connection. `u32::MAX`: never.
+    /// The last granted session expiry interval in seconds, counted from the disconnect. `u32::MAX` means never.
     pub expiry_s: u32,
     pub subscriptions: Vec<(FilterOptions, Option<u32>)>,
     pub intents: Vec<Intent>,
-    /// With [`digest`].
+    /// Packet ID and [`digest`] of each incoming QoS 2 message that awaits PUBREL.
     pub received: Vec<(PacketId, u64)>,
-    /// In the order of their ids.
+    /// Outgoing messages, ordered by message ID.
     pub queue: Vec<(MessageId, Arc<Message>, Waiting)>,
-    /// More than fits one record: what is known of the queue beyond these stays, and the rest follows as `Queued`.
+    /// Whether the queue was too long for one record. If so, replay keeps the later entries it already has, and the
+    /// rest follows in `Queued` records.
     pub queue_continues: bool,
     pub will: Option<(Arc<Message>, u32, Option<Millis>)>,
 }

@@ -1,4 +1,4 @@
-//! The state again, from the records of an earlier run. [pure]
+//! Rebuilds the broker's state from the journal records of an earlier run. [pure]
 
 use std::sync::Arc;
 
@@ -14,8 +14,9 @@ use crate::packet::{FilterOptions, PacketId, QoS};
 use crate::topic::Filter;
 
 impl Broker {
-    /// Applies one record; all of them in the order in which they were written, before any connection. What speaks of a
-    /// session that is not known is left out: the record that began it is gone because the session is.
+    /// Replays one record. All records must be replayed in order before the first connection.
+    ///
+    /// Records of unknown sessions are ignored: such a session has ended, and its first record was compacted away.
     pub fn restore(&mut self, record: Record) {
         match record {
             Record::Session(state) => self.restore_session(*state),
@@ -89,8 +90,8 @@ impl Broker {
         }
     }
 
-    /// All records are applied: connections that the end of the last run cut off count as ended now. `away_ms`: how far the
-    /// time went on since then; see [`AWAY_DOUBTED_MS`].
+    /// Finishes the replay, treating connections of the previous run as closed now. `away_ms` is the downtime (see
+    /// [`PLAUSIBLE_DOWNTIME_MAX_MS`]).
     pub fn restored(&mut self, now: Millis, away_ms: Millis) -> Reaction {
         let mut reaction = Reaction::default();
         if away_ms > AWAY_DOUBTED_MS {
@@ -107,7 +108,7 @@ impl Broker {
                 self.start_expiry(now, slot, &mut reaction);
             }
             if self.sessions.get(slot).is_some_and(|session| session.absent_since.is_none()) {
-                // Of those that never end nobody knows for how long.
+                // For sessions that never expire, the time of the disconnect is not recorded.
                 self.set_absent(slot, Some(now));
             }
             if has_will {
@@ -129,9 +130,11 @@ impl Broker {
         }
     }
 
-    /// Of QoS 2 messages that the last run left before it heard of their end: whether they are stored, as `is_stored` says by
-    /// the client's id and the name. They may come again when the outbox has forgotten the name; then they are answered. Of
-    /// the others nobody knows, so they keep their names.
+    /// Marks the QoS 2 messages that the previous run stored but did not record as stored. `is_stored` looks them up by
+    /// client ID and event ID.
+    ///
+    /// A retransmission is then acknowledged even if the outbox has forgotten the ID by that time. The other messages
+    /// keep their IDs, since their outcome is unknown.
     pub fn resolve(&mut self, is_stored: impl Fn(&str, EventName) -> bool) -> Reaction {
         let mut reaction = Reaction::default();
         let slots: Vec<_> = self.sessions.from(0).map(|(slot, _)| slot).collect();
@@ -158,7 +161,7 @@ impl Broker {
         }
     }
 
-    /// The digest is that of the intent.
+    /// Marks a QoS 2 message as awaiting PUBREL, keeping the digest from its intent.
     fn received(&mut self, session: SessionId, packet_id: PacketId) {
         self.with(session, |broker, slot| {
             if let Some(session) = broker.sessions.get_mut(slot) {
@@ -168,7 +171,7 @@ impl Broker {
         });
     }
 
-    /// A session as the record says, in place of what was known of it.
+    /// Replaces a session with the snapshot in `state`.
     fn restore_session(&mut self, state: SessionState) {
         let outgoing = match self.restored_slot(state.session) {
             Some(slot) if state.queue_continues => {
@@ -183,7 +186,7 @@ impl Broker {
         if let Some(slot) = self.restored_slot(state.session) {
             self.remove_session(slot);
         }
-        // One that ended without its record (it was lost with the power) cannot be there as well.
+        // Remove an older session of the same client whose end record was lost in a power failure.
         if let Some(slot) = self.slot_of_client(&state.owner, &state.client_id) {
             self.remove_session(slot);
         }
@@ -266,7 +269,7 @@ impl Broker {
     fn restore_waiting(&mut self, slot: Slot, id: MessageId, message: &Arc<Message>, waiting: Waiting) {
         let id = waiting.id.unwrap_or(id);
         self.next_message = self.next_message.max(id + 1);
-        // The same text for all: the subscription was restored before what came by it.
+        // Share the filter string between deliveries. The subscription is restored before its messages.
         let known = |share: &Arc<str>| Some(self.subscriptions.group(Filter::parse(share).ok()?)?.filter().clone());
         let delivery = Delivery {
             id,
@@ -274,7 +277,7 @@ impl Broker {
             qos: waiting.qos,
             retain: waiting.retain,
             packet_id: waiting.packet_id,
-            // QoS 1 may have been; DUP says no more than that (MQTT 5.0 §3.3.1.1).
+            // A QoS 1 message may have been sent, which is all that DUP claims (MQTT 5.0 §3.3.1.1).
             sent: waiting.qos == QoS::AtLeastOnce || waiting.sent,
             received: waiting.received,
             subscription_ids: waiting.subscription_ids.into(),
@@ -294,7 +297,7 @@ impl Broker {
         session.will = will;
     }
 
-    /// Changes a queue, and what is counted of it.
+    /// Applies `change` to a session's outgoing queue and updates its usage.
     fn replace_queue(&mut self, slot: Slot, change: impl FnOnce(&mut Outgoing)) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         change(&mut session.outgoing);

@@ -1,4 +1,4 @@
-//! Retained messages and their bounds (MQTT 5.0 §3.3.1.3). [pure]
+//! Stores retained messages and enforces their limits (MQTT 5.0 §3.3.1.3). [pure]
 
 use std::sync::Arc;
 
@@ -10,30 +10,31 @@ use tidegate_common::sys::fair_share::FairShare;
 /// Share of all retained messages, and of their bytes, that one identity may use. After that it can only replace its messages.
 const SHARE: FairShare = FairShare(3);
 
-/// This part of all bytes is left to others by an identity that has its share and replaces values by longer ones.
+/// An identity above its fair share must leave 1/`RESERVE` of the byte limit free when it replaces a message with a
+/// larger one.
 const RESERVE: usize = 8;
 
-/// What a retained message costs besides the message itself and its topic: its place among the others.
+/// Memory overhead of a retained message's index entry in bytes, excluding the message and its topic.
 const PLACE_BYTES: usize = 96;
 
-/// Bytes of a message that is retained. Its topic is there a second time, where messages are found by it.
+/// Returns the memory used by a retained message. Its topic counts twice, because the index holds a copy.
 pub(super) fn bytes(message: &Message) -> usize {
     PLACE_BYTES + message.topic.len() + outgoing::bytes(message)
 }
 
-/// The last retained message of a topic.
+/// The current retained message of a topic.
 #[derive(Debug)]
 pub(super) struct Kept {
     pub message: Arc<Message>,
-    /// On disk too; not so what the gateway says of itself.
+    /// Whether the message is also on disk. The gateway's own status messages are not.
     pub durable: bool,
-    /// What was queued later has a higher number.
+    /// A message ID taken when the message was retained, which orders it relative to queued messages.
     pub since: MessageId,
-    /// The identity that it counts for. The gateway and the anonymous have none.
+    /// The identity charged for the message, or `None` for the gateway and anonymous clients.
     pub owner: Option<Arc<str>>,
 }
 
-/// What an identity has retained.
+/// The number and total size of one identity's retained messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Own {
     messages: usize,
@@ -41,7 +42,7 @@ pub(super) struct Own {
 }
 
 impl Broker {
-    /// Whether there is room for it, if it has to be retained. `from`: the publisher's session.
+    /// Returns `true` if the limits allow retaining the message. `from` is the publisher's session.
     pub(super) fn may_retain(
         &self,
         from: Option<Slot>,
@@ -68,7 +69,7 @@ impl Broker {
                 let may_have_more = SHARE.allows(own.messages as u64 + 1, messages_left as u64);
                 has_share && may_have_more && message_bytes <= bytes_left
             }
-            // If it were refused the old value would stay, and subscribers take it for the newest.
+            // Replacements get more leeway: a rejection would leave a stale value that subscribers take for the newest.
             Some(old) => {
                 let reserve = if has_share { 0 } else { self.limits.max_retained_bytes / RESERVE };
                 message_bytes - old + reserve <= bytes_left
@@ -76,21 +77,23 @@ impl Broker {
         }
     }
 
-    /// The identity that a message of this session names as its publisher, which only matters in two cases. Devices obey what comes
-    /// on operators' topics, so it is delivered only while its publisher is an operator. And a retained message goes with the right to
-    /// publish it; on `devices/{device}/…` the topic names its publisher already.
+    /// Returns the identity to record as a message's publisher, if it must be checked again on delivery.
+    ///
+    /// That applies in two cases. Devices obey messages on operator topics, so those are delivered only while the
+    /// publisher is an operator. A retained message is delivered only while its publisher may publish it, but a
+    /// `devices/{device}/…` topic already names the publisher.
     pub(super) fn publisher(&self, from: Slot, topic: &str, retain: bool) -> Option<Arc<str>> {
         let owner = &self.sessions.get(from)?.owner;
         let is_named = || owner.is_empty() || device_of(topic) == Some(&**owner);
         (self.authority.is_for_operators(topic) || retain && !is_named()).then(|| owner.clone())
     }
 
-    /// Whether a retained message may be handed out: not if its publisher was disabled or removed, or lost the right to publish it.
-    /// It is kept, for that may change again.
+    /// Returns `false` if a retained message's publisher was disabled or removed, or may no longer publish it. The
+    /// message stays stored, since that can change again.
     pub(super) fn may_hand_out(&self, kept: &Kept) -> bool {
         let topic = &kept.message.topic;
         match &kept.message.publisher {
-            // What the gateway says itself.
+            // Messages from the gateway itself are always allowed.
             _ if !kept.durable => true,
             Some(publisher) => self.authority.stands_by(publisher, topic),
             None => device_of(topic).is_none_or(|device| !self.authority.is_shut_out(device)),
@@ -102,8 +105,8 @@ impl Broker {
         (!owner.is_empty()).then(|| owner.clone())
     }
 
-    /// Keeps a message with the retain flag, or forgets the one before if its payload is empty [MQTT-3.3.1-5],
-    /// [MQTT-3.3.1-6]. `false`: there is no room for it.
+    /// Retains a message, or deletes the retained one if the payload is empty [MQTT-3.3.1-5], [MQTT-3.3.1-6]. Returns
+    /// `false` if a limit is reached.
     pub(super) fn retain(
         &mut self,
         from: Option<Slot>,
@@ -128,7 +131,7 @@ impl Broker {
         true
     }
 
-    /// Puts in what an earlier run has retained.
+    /// Inserts a retained message that was read from the journal.
     pub(super) fn restore_retained(&mut self, message: Arc<Message>) {
         let owner = match &message.publisher {
             Some(publisher) => Some(publisher.clone()).filter(|publisher| !publisher.is_empty()),
@@ -137,7 +140,7 @@ impl Broker {
         self.put_retained(owner, message, true);
     }
 
-    /// Puts it in; says whether the one before was on disk.
+    /// Inserts a retained message, and returns `true` if it replaced one that was on disk.
     fn put_retained(&mut self, owner: Option<Arc<str>>, message: Arc<Message>, durable: bool) -> bool {
         let bytes = bytes(&message);
         if let Some(at) = message.expires_at {
@@ -159,7 +162,7 @@ impl Broker {
         old.durable
     }
 
-    /// Ends what is retained on a topic, without a word to subscribers.
+    /// Deletes the retained message of a topic without notifying subscribers.
     pub fn forget_retained(&mut self, topic: &Arc<str>, reaction: &mut Reaction) {
         let Some(old) = self.retained.remove(topic) else { return };
         self.count_out(&old);
@@ -171,14 +174,14 @@ impl Broker {
         }
     }
 
-    /// The same, if it counts for `owner`.
+    /// Deletes the retained message of a topic if it belongs to `owner`.
     pub(super) fn forget_retained_of(&mut self, owner: &str, topic: &Arc<str>, reaction: &mut Reaction) {
         if self.retained.get(topic).is_some_and(|(kept, _)| kept.owner.as_deref() == Some(owner)) {
             self.forget_retained(topic, reaction);
         }
     }
 
-    /// It no longer counts for its owner.
+    /// Subtracts a removed message from its owner's usage.
     fn count_out(&mut self, old: &Kept) {
         let Some(owner) = &old.owner else { return };
         let Some(own) = self.retained_by.get_mut(owner) else { return };

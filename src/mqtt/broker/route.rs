@@ -1,4 +1,4 @@
-//! From a message to the queues of those that subscribe to it. [pure]
+//! Routes a message to the queues of all matching subscribers. [pure]
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,18 +12,19 @@ use crate::packet::{PacketId, QoS};
 use crate::rules::is_denied;
 use crate::topic::subscriptions::Match;
 
-/// How Node-RED's client ids begin unless its user has chosen another. It expects one identifier with a message, and drops what has
-/// several: it gets a copy for each, which the standard allows as well (MQTT 5.0 §3.3.4).
+/// The default client ID prefix of Node-RED, which drops messages that carry several subscription identifiers.
+///
+/// Such clients get one copy per identifier instead, which the standard also allows (MQTT 5.0 §3.3.4).
 const ONE_IDENTIFIER_EACH: &str = "nodered";
 
-/// One delivery of a message: to whom, and how.
+/// A session that receives a message, with the options of its matching subscriptions.
 #[derive(Debug)]
 pub(super) struct Target {
     slot: Slot,
-    /// The most that the subscription allows.
+    /// The maximum QoS granted to the subscription.
     qos: QoS,
     retain_as_published: bool,
-    /// The filter of the shared subscription.
+    /// The full filter, if the subscription is shared.
     share: Option<Arc<str>>,
     ids: Vec<u32>,
 }
@@ -39,8 +40,8 @@ impl Target {
         }
     }
 
-    /// Several subscriptions of one client match: one delivery, with the highest QoS and all identifiers
-    /// (MQTT 5.0 §3.3.4).
+    /// Merges two matching subscriptions of one client into one delivery with the highest QoS and all identifiers (MQTT
+    /// 5.0 §3.3.4).
     fn merge(&mut self, other: &mut Self) {
         self.qos = self.qos.max(other.qos);
         self.retain_as_published |= other.retain_as_published;
@@ -48,14 +49,14 @@ impl Target {
     }
 }
 
-/// A message as one client is to get it.
+/// A message about to be queued for one client, with that client's QoS and flags.
 pub(super) struct Offer<'a> {
     pub id: MessageId,
     pub message: &'a Arc<Message>,
     pub qos: QoS,
     pub retain: bool,
     pub ids: Vec<u32>,
-    /// The filter of the shared subscription that it comes by.
+    /// The full filter of the shared subscription that matched, if any.
     pub share: Option<Arc<str>>,
 }
 
@@ -66,12 +67,13 @@ impl Offer<'_> {
 }
 
 impl Broker {
-    /// Retains a message if it asks for that, and hands it to all subscribers. `from`: the publisher's session.
+    /// Delivers a message to all subscribers, and retains it if its RETAIN flag is set. `from` is the publisher's
+    /// session.
     pub(super) fn deliver(&mut self, now: Millis, message: &Arc<Message>, from: Option<Slot>, reaction: &mut Reaction) {
         self.deliver_received(now, message, from, None, reaction);
     }
 
-    /// The same; `received`: what has to be on disk together with the queues, because the message came with QoS 2.
+    /// Like [`Self::deliver`], but records the QoS 2 receipt in `received` atomically with the queue entries.
     pub(super) fn deliver_received(
         &mut self,
         now: Millis,
@@ -96,7 +98,8 @@ impl Broker {
         }
     }
 
-    /// Hands a message to all subscribers. What has to be on disk for that is returned.
+    /// Queues a message for all subscribers. Returns the message ID and the deliveries that must be written to the
+    /// journal.
     pub(super) fn route(
         &mut self,
         now: Millis,
@@ -114,7 +117,7 @@ impl Broker {
             let id = self.new_message_id();
             let (mut to, evicted, mut last) = (Vec::new(), self.pot.evicted(), None);
             for target in targets.drain(..) {
-                // Another copy for the same session: what becomes of each is told by its id.
+                // A further copy for the same session needs its own ID, so that records can tell the copies apart.
                 let own = (last == Some(target.slot)).then(|| self.new_message_id());
                 last = Some(target.slot);
                 let offer = Offer {
@@ -129,7 +132,7 @@ impl Broker {
                 to.extend(waiting.map(|waiting| Waiting { id: own, ..waiting }));
             }
             if evicted != self.pot.evicted() {
-                // It may have had to make room for itself, with the next of its subscribers.
+                // Making room for a later subscriber may have evicted this message from an earlier one's queue.
                 to.retain(|waiting: &Waiting| self.waits(waiting.session, waiting.id.unwrap_or(id)));
             }
             on_disk = Some((id, to)).filter(|(_, to)| !to.is_empty());
@@ -138,9 +141,9 @@ impl Broker {
         on_disk
     }
 
-    /// All deliveries of a message, sorted by session.
+    /// Collects the recipients of a message into `targets`, sorted by session.
     fn find(&mut self, message: &Message, source: Source, targets: &mut Vec<Target>) {
-        // Thousands of groups may match: too many for a list that is searched for each of their members.
+        // Thousands of groups may match, so `chosen` is a set: searching a list for every member would be too slow.
         let (mut turns, mut chosen) = (Vec::new(), HashSet::new());
         let sessions = &self.sessions;
         let (limits, denied) = (&self.limits, &self.limits.deny_subscribe);
@@ -183,7 +186,7 @@ impl Broker {
             }
         }
         if targets.len() > 1 {
-            // Stable: in the order of the filters, which is fixed.
+            // The stable sort keeps the deterministic order of the filters.
             targets.sort_by_key(|target| (target.slot, target.share.is_some()));
             let sessions = &self.sessions;
             let of_each = |slot| sessions.get(slot).is_some_and(|s| s.client_id.starts_with(ONE_IDENTIFIER_EACH));
@@ -200,7 +203,8 @@ impl Broker {
         }
     }
 
-    /// Queues a message for one session if there is room. What has to be on disk for that is returned.
+    /// Queues a message for one session if the limits allow it. Returns the delivery if it must be written to the
+    /// journal.
     pub(super) fn offer(
         &mut self,
         now: Millis,
@@ -231,7 +235,7 @@ impl Broker {
         self.queue(slot, offer, reaction)
     }
 
-    /// Queues a message of QoS 1 or 2.
+    /// Queues a QoS 1 or 2 message without checking the byte limits.
     pub(super) fn queue(&mut self, slot: Slot, offer: Offer<'_>, reaction: &mut Reaction) -> Option<Waiting> {
         let session = self.sessions.get_mut(slot)?;
         let mut delivery = Delivery::new(offer);
@@ -255,13 +259,13 @@ impl Broker {
         session.is_some_and(|session| session.outgoing.find_queued(id).is_some())
     }
 
-    /// Whether the session's own limits allow it: one message of any size does not have to wait for others.
+    /// Returns `true` if the session's own limits allow another message of `bytes`. An empty queue accepts any size.
     pub(super) fn has_room(&self, slot: Slot, bytes: usize) -> bool {
         self.sessions.get(slot).is_some_and(|session| session.outgoing.has_room(bytes, &self.limits))
     }
 
-    /// QoS 0 waits for a connection's socket only, and not for long: a slow consumer loses the oldest and hurts
-    /// nobody else.
+    /// Queues a QoS 0 message for a connected client. A slow client loses its oldest QoS 0 messages, so that it does
+    /// not affect others.
     fn offer_unreliable(&mut self, now: Millis, slot: Slot, offer: Offer<'_>, reaction: &mut Reaction) {
         let bytes = offer.bytes();
         let Some(session) = self.sessions.get_mut(slot) else { return };
@@ -279,7 +283,7 @@ impl Broker {
         self.queue_unreliable(slot, offer, reaction);
     }
 
-    /// Queues a message of QoS 0.
+    /// Queues a QoS 0 message without checking the limits.
     pub(super) fn queue_unreliable(&mut self, slot: Slot, offer: Offer<'_>, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_mut() else { return };
@@ -288,7 +292,7 @@ impl Broker {
         self.book(slot);
     }
 
-    /// Makes room: what expired while it waited goes.
+    /// Drops expired messages from a session's queue to make room.
     fn drop_expired(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let before = session.outgoing.len();
@@ -302,7 +306,7 @@ impl Broker {
         self.book(slot);
     }
 
-    /// A message has left a session's queue for good.
+    /// Updates usage and the journal after a message was removed from a session's queue.
     pub(super) fn done(&mut self, slot: Slot, delivery: &Delivery, reaction: &mut Reaction) {
         self.book(slot);
         if let Some(session) = self.sessions.get(slot).filter(|s| s.persistent) {

@@ -1,4 +1,4 @@
-//! What the broker knows of one client: its session, and the connection that it has or not. [pure]
+//! The broker's state for one client: its session, will and current connection. [pure]
 
 use std::num::NonZeroU16;
 use std::num::NonZeroU32;
@@ -13,13 +13,12 @@ use super::record::{Message, Millis, SessionId, SessionState};
 use super::{ClientName, ConnectionId, Rules};
 use crate::packet::{FilterOptions, QoS, RetainHandling, Version};
 
-/// Where a session is in the broker's table; used again after its end.
+/// The index of a session in the broker's table, reused after the session ends.
 pub(super) type Slot = u32;
 
-/// Never expires (MQTT 5.0 §3.1.2.11.2).
+/// The session expiry interval that means "never expires" (MQTT 5.0 §3.1.2.11.2).
 pub(super) const NEVER: u32 = u32::MAX;
 
-/// The options of one subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Options {
     pub qos: QoS,
@@ -52,16 +51,16 @@ impl Options {
     }
 }
 
-/// A will that waits for the end of its connection, or for its delay after that.
+/// A will that has not been published yet, because its client is connected or its delay is running.
 #[derive(Debug)]
 pub(super) struct Will {
     pub message: Arc<Message>,
     pub delay_s: u32,
-    /// `None`: the connection lasts.
+    /// When the will is to be published, or `None` while the client is connected.
     pub due_at: Option<Millis>,
-    /// What the message costs.
+    /// Memory used by the message, in bytes.
     pub bytes: usize,
-    /// What its client may do; `None`: it came before the last start.
+    /// The client's permissions, or `None` if the will was restored from the journal.
     pub rules: Option<Arc<dyn Rules>>,
 }
 
@@ -77,67 +76,68 @@ pub(super) struct Session {
     pub id: SessionId,
     pub client_id: Arc<str>,
     pub owner: Arc<str>,
-    /// Its client is another broker's bridge, as it said at its last CONNECT since the start.
+    /// Whether the client's last CONNECT identified it as another broker's bridge. Not persisted.
     pub bridge: bool,
-    /// Outlives its connection, and so makes records.
+    /// Whether the session outlives its connection and is therefore written to the journal.
     pub persistent: bool,
     pub expiry_s: u32,
     pub expires_at: Option<Millis>,
-    /// `None`: it has a connection. Set by [`Broker::set_absent`](super::Broker) only.
+    /// When the client went offline, or `None` while it is connected. Set only by
+    /// [`Broker::set_offline_since`](super::Broker).
     pub absent_since: Option<Millis>,
-    /// Sorted by filter, as sent.
+    /// Subscriptions, sorted by the filter text that the client sent.
     pub subscriptions: Vec<(Box<str>, Options)>,
     pub subscription_bytes: usize,
-    /// Levels of all filters.
+    /// Total number of levels in all of the session's filters.
     pub subscription_levels: usize,
     pub forms: Forms,
-    /// Retained messages that it has still to get.
+    /// Retained messages that new subscriptions have yet to receive.
     pub pulls: Pulls,
     pub inbound: Inbound,
     pub outgoing: Outgoing,
     pub will: Option<Box<Will>>,
     pub connection: Option<Box<Connection>>,
-    /// When it last had its turn in a shared subscription, counted in turns.
+    /// Value of the broker's turn counter when a shared subscription last chose this session.
     pub shared_turn: u64,
-    /// What of it is in the sums; see [`Broker::book`](super::Broker).
+    /// The usage currently included in the broker's totals. See [`Broker::update_usage`](super::Broker).
     pub booked: Booked,
-    /// Messages that were dropped for others since `evicted_told`.
+    /// Number of messages evicted from this session's queue since the last notice.
     pub evicted: u64,
-    /// When that was said last.
+    /// Time of the last notice about evicted messages.
     pub evicted_told: Option<Millis>,
 }
 
-/// What lasts as long as a connection.
+/// The part of a session's state that lasts only as long as the connection.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub id: ConnectionId,
     pub version: Version,
     pub rules: Arc<dyn Rules>,
-    /// Asked for at CONNECT: DISCONNECT may not raise it from 0 (MQTT 5.0 §3.14.2.2.2).
+    /// The session expiry requested in CONNECT. If it is 0, DISCONNECT must not raise it (MQTT 5.0 §3.14.2.2.2).
     pub asked_expiry_s: u32,
-    /// How many more QoS 2 messages the client may have under way (MQTT 5.0 §4.9).
+    /// How many more QoS 2 messages the client may have in flight (MQTT 5.0 §4.9).
     pub quota: u16,
-    /// Most QoS 1 and 2 messages under way to the client.
+    /// Maximum number of QoS 1 and 2 messages in flight to the client.
     pub window: usize,
     pub max_packet: usize,
     pub aliases_in: Vec<Option<Arc<str>>>,
-    /// What they cost.
+    /// Memory used by the topic aliases of both directions, in bytes.
     pub alias_bytes: usize,
-    /// In order of assignment: the first has alias 1.
+    /// Topics with an outgoing alias. The alias is the index plus 1.
     pub aliases_out: Vec<Arc<str>>,
     pub aliases_out_max: u16,
-    /// More may be assigned now.
+    /// Whether the session's memory limit allows another outgoing alias.
     pub alias_room: bool,
-    /// QoS 0 waits only for the socket.
+    /// QoS 0 messages waiting to be written to the socket.
     pub unreliable: Queue,
-    /// The shell was told that there is something to take, and has not yet found nothing.
+    /// Whether the connection was woken and has not drained its output yet.
     pub awake: bool,
-    /// The shell was told to close it: nothing more is taken from it or given to it.
+    /// Whether the caller was asked to close the connection. No further packets are accepted or sent.
     pub closing: bool,
 }
 
 impl Connection {
-    /// The alias of a topic that has one.
+    /// Returns the outgoing alias of `topic`, if it has one.
     pub fn alias(&self, topic: &str) -> Option<NonZeroU16> {
         let at = self.aliases_out.iter().position(|t| **t == *topic)?;
         u16::try_from(at + 1).ok().and_then(NonZeroU16::new)
@@ -153,13 +153,14 @@ impl Session {
         self.connection.is_some()
     }
 
-    /// Whether anything of it is on disk. Of one that ends with its connection that is a retained will: without it, what the client
-    /// had retained there would stay for ever where a power cut ends both [MQTT-3.1.2-8].
+    /// Returns `true` if the session has journal records: it is persistent or has a retained will.
+    ///
+    /// If a power failure lost that will, the client's earlier retained message would stay forever [MQTT-3.1.2-8].
     pub fn is_on_disk(&self) -> bool {
         self.persistent || self.will.as_ref().is_some_and(|will| will.message.retain)
     }
 
-    /// Everything that is kept on disk but the queue.
+    /// Returns a snapshot of the session's persistent state, without its queue.
     pub fn state(&self) -> SessionState {
         let will = self.will.as_ref().map(|will| (will.message.clone(), will.delay_s, will.due_at));
         if !self.persistent {
@@ -181,7 +182,7 @@ impl Session {
         }
     }
 
-    /// QoS 1 and 2 messages in the order in which they go out.
+    /// Iterates over the QoS 1 and 2 messages in sending order, starting with those in flight.
     pub fn waiting(&self) -> impl Iterator<Item = &Delivery> {
         self.outgoing.in_flight.iter().chain(&self.outgoing.queue)
     }

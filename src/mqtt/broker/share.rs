@@ -1,5 +1,5 @@
-//! Shared subscriptions (MQTT 5.0 §4.8.2): who of a group gets a message, and what becomes of the messages of a member that
-//! has left. [pure]
+//! Shared subscriptions (MQTT 5.0 §4.8.2): chooses the group member for a message, and reassigns the messages of
+//! members that leave. [pure]
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -13,19 +13,22 @@ use crate::packet::QoS;
 use crate::rules::is_denied;
 use crate::topic::Filter;
 
-/// Whether the session's own limits let it take one more.
+/// Returns `true` if the session's own limits allow one more message without dropping any.
 pub(super) fn has_room(session: &Session, qos: QoS, bytes: usize, limits: &Limits) -> bool {
     match (qos, &session.connection) {
-        // QoS 0 always fits, at the cost of older ones.
+        // A QoS 0 message can always be queued, but beyond this limit it displaces older ones.
         (QoS::AtMostOnce, Some(connection)) => connection.unreliable.bytes + bytes <= limits.max_queued_bytes,
         (QoS::AtMostOnce, None) => false,
         _ => session.outgoing.has_room(bytes, limits),
     }
 }
 
-/// Who of a shared subscription is next: the least is. Those without room come last, or one that hangs would swallow what
-/// others could take. Of the rest first those that can take it now, then those that are there, then the absent; among equals
-/// the one for which the least waits, and then the one whose turn is longest ago (§4.8.2 leaves the choice to us).
+/// Returns the sort key that chooses a group member. The lowest key gets the message (§4.8.2 leaves the choice to the
+/// server).
+///
+/// Members with a full queue come last, so that a stalled one cannot swallow messages. Of the rest, members with an
+/// open window come first, then other connected ones, then offline ones. Ties go to the shortest queue, then to the
+/// least recently chosen member.
 pub(super) fn turn(session: &Session, has_room: bool, chosen_already: bool) -> impl Ord + use<> {
     let waiting = session.outgoing.len();
     let (class, load) = match session.connection.as_ref().filter(|connection| !connection.closing) {
@@ -36,26 +39,26 @@ pub(super) fn turn(session: &Session, has_room: bool, chosen_already: bool) -> i
     (!has_room, class, chosen_already, load, session.shared_turn)
 }
 
-/// Members of a group that may take over messages; one after the other, the absent last.
+/// The members of a group that can take over messages. They are tried round-robin, offline ones last.
 struct Heirs {
     filter: Arc<str>,
-    /// Those with a connection.
     present: VecDeque<(Slot, Options)>,
     absent: VecDeque<(Slot, Options)>,
 }
 
-/// From whose queue messages go to others.
+/// The group member whose messages are being reassigned.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Leaver {
-    /// The session has ended.
     Ended { session: SessionId, persistent: bool },
-    /// It lasts, without a connection.
+    /// The client disconnected, but its session persists.
     Absent(SessionId),
 }
 
 impl Broker {
-    /// A session has ended: what it got by shared subscriptions goes to other members, but for QoS 2 that was sent: that
-    /// "MUST NOT" [MQTT-4.8.2-5]. QoS 1 "SHOULD", also if it was sent (§4.8.2).
+    /// Reassigns an ended session's shared subscription messages to other members.
+    ///
+    /// QoS 2 messages that were sent must not be reassigned [MQTT-4.8.2-5]. QoS 1 messages should be, even if they were
+    /// sent (§4.8.2).
     pub(super) fn bequeath(&mut self, now: Millis, session: &mut Session, reaction: &mut Reaction) {
         let free = |d: &Delivery| d.qos == QoS::AtLeastOnce || d.is_unseen();
         let leaver = Leaver::Ended { session: session.id, persistent: session.persistent };
@@ -71,9 +74,10 @@ impl Broker {
         }
     }
 
-    /// A member has lost its connection, and its session waits for it: what was never sent goes to members that are there.
-    /// What was sent waits: QoS 2 "MUST" [MQTT-4.8.2-4], QoS 1 may (§4.8.2). Only members whose queue is on disk like this
-    /// one get any.
+    /// Reassigns the unsent messages of a member that went offline to connected members with persistent sessions.
+    ///
+    /// Sent messages wait for the client to return, which is required for QoS 2 [MQTT-4.8.2-4] and allowed for QoS 1
+    /// (§4.8.2).
     pub(super) fn share_out(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get(slot).filter(|s| s.persistent && !s.connected()) else { return };
         let leaver = Leaver::Absent(session.id);
@@ -81,7 +85,7 @@ impl Broker {
         let free: Vec<_> = session.outgoing.queue.iter().filter(free).map(|d| d.id).collect();
         let mut heirs = HashMap::new();
         for id in free {
-            // To make room for the ones before it, it may have been dropped.
+            // The message may have been evicted to make room for the earlier ones.
             let Some(session) = self.sessions.get_mut(slot) else { return };
             let Some(delivery) = session.outgoing.remove(id) else { continue };
             self.book(slot);
@@ -98,8 +102,8 @@ impl Broker {
         }
     }
 
-    /// A client is back and may subscribe to less than before. What has come meanwhile on topics that it has lost goes to other members
-    /// of the group, or to nobody. A QoS 2 message that was begun has to be ended.
+    /// Removes queued messages that a reconnected client may no longer receive, reassigning those of shared
+    /// subscriptions. QoS 2 exchanges that have started must complete.
     pub(super) fn withdraw(&mut self, now: Millis, slot: Slot, rules: &dyn Rules, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get(slot) else { return };
         let leaver = Leaver::Ended { session: session.id, persistent: session.persistent };
@@ -108,7 +112,7 @@ impl Broker {
         let lost: Vec<_> = free.filter(|d| !rules.may_subscribe(&d.message.topic)).map(|d| d.id).collect();
         let mut heirs = HashMap::new();
         for id in lost {
-            // To make room for the ones before it, it may have been dropped.
+            // The message may have been evicted to make room for the earlier ones.
             let Some(session) = self.sessions.get_mut(slot) else { return };
             let Some(delivery) = session.outgoing.remove(id) else { continue };
             self.book(slot);
@@ -122,7 +126,7 @@ impl Broker {
         }
     }
 
-    /// Who may get it instead. They are looked for once for all messages of a group.
+    /// Returns the members that can take over `delivery`, cached per group in `known`.
     fn heirs<'a>(
         &self,
         now: Millis,
@@ -136,7 +140,7 @@ impl Broker {
             let mut heirs = Heirs { filter: group.filter().clone(), present: VecDeque::new(), absent: VecDeque::new() };
             for &(slot, options) in group.members() {
                 let Some(session) = self.sessions.get(slot) else { continue };
-                // Many may expire at once.
+                // Skip sessions that are about to be removed: many can expire at the same time.
                 let lasts = session.expires_at.is_none_or(|at| at > now);
                 let open = session.connection.as_ref().is_some_and(|connection| !connection.closing);
                 match leaver {
@@ -154,7 +158,8 @@ impl Broker {
         known.get_mut(share)
     }
 
-    /// Gives a message to one of the heirs. An error: none takes it. Those without room are not asked again.
+    /// Queues a message for the next member with room, and fails if there is none. Full members are removed from the
+    /// rotation.
     fn pass_on(
         &mut self,
         now: Millis,
@@ -178,7 +183,7 @@ impl Broker {
                     continue;
                 }
                 if matches!(leaver, Leaver::Absent(_)) && !self.make_room(now, slot, bytes, false, reaction) {
-                    return Err(()); // it has a place: nothing else is dropped for it
+                    return Err(()); // the message can stay in its queue, so evict nothing for it
                 }
                 let offer = Offer {
                     id: self.new_message_id(),
@@ -190,7 +195,7 @@ impl Broker {
                 };
                 let id = offer.id;
                 members.push_back((slot, options));
-                // `None`: it keeps nothing on disk, or there was no room in the pot, which is counted there.
+                // `None` means that nothing goes to disk, or that the budget was full and `offer` counted the drop.
                 if let Some(waiting) = self.offer(now, slot, offer, reaction) {
                     reaction.records.push(moved(id, message, waiting, leaver, delivery.id));
                 }

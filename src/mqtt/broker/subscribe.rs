@@ -1,4 +1,4 @@
-//! SUBSCRIBE and UNSUBSCRIBE (MQTT 5.0 §3.8, §3.10). [pure]
+//! Handles SUBSCRIBE and UNSUBSCRIBE (MQTT 5.0 §3.8, §3.10). [pure]
 
 use std::collections::HashMap;
 
@@ -10,18 +10,21 @@ use crate::packet::{Answers, FilterOptions, Packet, Reason, RetainHandling, Subs
 use crate::rules::is_hidden;
 use crate::topic::Filter;
 
-/// What nobody may subscribe to: 0x80, for a server that "does not wish to reveal the reason" (§3.9.3). It is not the
-/// client's rights that lack. Paho's suite wants the same, and its client takes no other code.
+/// Reason code 0x80 for filters that are denied to all clients: the server "does not wish to reveal the reason"
+/// (§3.9.3).
+///
+/// "Not authorized" would wrongly blame this client's permissions. Paho's test suite expects 0x80, and its client
+/// accepts no other code.
 const HIDDEN: Reason = Reason::UNSPECIFIED;
 
-/// Where what a filter asks for is in the lists.
+/// The positions of one filter's entries in the lists of retained deliveries and journal records.
 #[derive(Default)]
 struct Place {
     pull: Option<usize>,
     record: Option<usize>,
 }
 
-/// The last one counts.
+/// Appends `item`, or overwrites the earlier entry for the same filter.
 fn put<T>(list: &mut Vec<T>, place: &mut Option<usize>, item: T) {
     match place.and_then(|at| list.get_mut(at)) {
         Some(known) => *known = item,
@@ -36,7 +39,7 @@ impl Broker {
     pub(super) fn subscribe(&mut self, now: Millis, slot: Slot, subscribe: Subscribe, reaction: &mut Reaction) {
         let mut reasons = Vec::with_capacity(subscribe.filters.len());
         let mut with_retained: Vec<(String, Options)> = Vec::new();
-        // A filter that is there ten thousand times is one subscription.
+        // A filter repeated thousands of times in one packet must produce only one record and one retained delivery.
         let mut places: HashMap<String, Place> = HashMap::new();
         let shared_no_local =
             |f: &FilterOptions| f.no_local && Filter::parse(&f.filter).is_ok_and(|f| f.group().is_some());
@@ -47,7 +50,8 @@ impl Broker {
         let bridge = self.sessions.get(slot).is_some_and(|session| session.bridge);
         for mut filter in subscribe.filters {
             if bridge {
-                // What 3.1.1 cannot ask for and mosquitto gives a bridge: it wants back nothing of its own, and keeps what is retained.
+                // Give bridges the options that mosquitto gives them, which MQTT 3.1.1 cannot request: no echo, and the
+                // RETAIN flag kept.
                 filter.no_local = Filter::parse(&filter.filter).is_ok_and(|f| f.group().is_none());
                 filter.retain_as_published = true;
             }
@@ -83,7 +87,7 @@ impl Broker {
         self.begin_pulls(slot, with_retained, reaction);
     }
 
-    /// Whether it is a new one; a known one gets the new options [MQTT-3.8.4-3].
+    /// Adds a subscription, or updates the options of an existing one [MQTT-3.8.4-3]. Returns `true` if it is new.
     fn add_subscription(
         &mut self,
         now: Millis,
@@ -112,7 +116,7 @@ impl Broker {
                     None
                 };
                 if let Some(limited) = limited {
-                    // Most clients do not look at the answer: somebody else has to hear of it.
+                    // Most clients ignore the SUBACK code, so log the rejection for the operator.
                     self.tell_limit(now, slot, limited, filter, reaction);
                     reaction.denied.push(Denied::Limited(filter.to_owned()));
                     return Err(Reason::QUOTA_EXCEEDED);
@@ -124,7 +128,7 @@ impl Broker {
         Ok(self.subscriptions.insert(parsed, slot, options).is_none())
     }
 
-    /// Adds a new subscription to its session, at its place in the list. `text`: the whole filter.
+    /// Inserts a new subscription at index `at` of the session's sorted list. `text` is the complete filter.
     pub(super) fn put_subscription(&mut self, slot: Slot, at: usize, filter: Filter<'_>, text: &str, options: Options) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let before = session.forms.matches();
@@ -149,13 +153,13 @@ impl Broker {
         reaction.replies.push(Packet::Unsuback(Answers { packet_id: unsubscribe.packet_id, reasons }));
     }
 
-    /// Whether there was one.
+    /// Removes a subscription, and returns `true` if it existed.
     pub(super) fn remove_subscription(&mut self, slot: Slot, filter: &str, reaction: &mut Reaction) -> bool {
         let Some(session) = self.sessions.get_mut(slot) else { return false };
         let Ok(at) = session.subscriptions.binary_search_by(|(f, _)| (**f).cmp(filter)) else { return false };
         session.subscriptions.remove(at);
         if session.subscriptions.is_empty() {
-            // After a start it may be an absent one's.
+            // During journal replay, the session may be offline.
             self.owners.listens(&session.owner, slot, session.absent_since, None);
         }
         session.subscription_bytes -= filter.len();

@@ -1,8 +1,8 @@
-//! Sessions by slot: a small number that subscriptions and maps hold instead of a name. [pure]
+//! Stores sessions by slot, a small integer that subscriptions and maps hold instead of a name. [pure]
 
 use super::session::{Session, Slot};
 
-/// A slot is used again after its session has ended.
+/// A slab of sessions. A slot is reused after its session ends.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     slots: Vec<Option<Box<Session>>>,
@@ -14,7 +14,7 @@ impl Table {
         self.slots.len() - self.free.len()
     }
 
-    /// `None`: more than four thousand million.
+    /// Inserts a session and returns its slot, or `None` if all 2^32 slots are in use.
     pub fn insert(&mut self, session: Box<Session>) -> Option<Slot> {
         if let Some(slot) = self.free.pop() {
             self.slots[slot as usize] = Some(session);
@@ -39,7 +39,7 @@ impl Table {
         Some(session)
     }
 
-    /// From a slot on, in order.
+    /// Iterates over the sessions in slot order, starting at `slot`.
     pub fn from(&self, slot: Slot) -> impl Iterator<Item = (Slot, &Session)> {
         (slot..).zip(self.slots.iter().skip(slot as usize)).filter_map(|(slot, s)| Some((slot, s.as_deref()?)))
     }

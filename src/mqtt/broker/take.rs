@@ -1,4 +1,5 @@
-//! What goes out to a client next: within its window, its packet size and the bytes that the shell has room for. [pure]
+//! Chooses the next packets for a client, within its window, its maximum packet size and the caller's buffer
+//! space. [pure]
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -14,19 +15,20 @@ use crate::packet::encode::encoded_len;
 use crate::packet::{Packet, Properties, Publish, QoS, Reason, Version};
 use crate::rules::is_denied;
 
-/// Bytes of a PUBREL.
+/// Encoded size of a PUBREL packet, in bytes.
 const PUBREL_BYTES: usize = 4;
 
-/// Where the next message comes from.
+/// The queue that holds a client's next message: QoS 1 and 2, or QoS 0.
 enum From {
     Reliable,
     Unreliable,
 }
 
 impl Broker {
-    /// Packets for a client, some `max_bytes` of them; none: nothing now. To be called again until then, after each
-    /// wake-up; also if it wakes this connection itself. None is taken that costs more than `largest`: where one is next,
-    /// [`Reaction::needs`] says what it costs.
+    /// Returns roughly `max_bytes` of packets for a client. Call it after every wake-up, including one that this call
+    /// causes, until it returns no packets.
+    ///
+    /// Stops at a message larger than `largest`, and reports its size in [`BrokerEffects::needed_bytes`].
     pub fn take(&mut self, now: Millis, connection: ConnectionId, max_bytes: usize, largest: usize) -> Reaction {
         let mut reaction = Reaction::default();
         let Some(slot) = self.slot_of(connection) else { return reaction };
@@ -42,14 +44,14 @@ impl Broker {
                     connection.awake = steps == 0;
                 }
                 if steps == 0 {
-                    // The others come first.
+                    // Yield to other connections, and continue the search after the wake-up.
                     reaction.wake.push(connection);
                 }
                 break;
             };
             let (from, cost) = from;
             if cost > largest && matches!(from, From::Unreliable) && self.pot.charge > self.limits.max_total_bytes {
-                // A retained one, which was fetched whatever waits: it cannot wait as well.
+                // A retained QoS 0 message was queued despite the full budget, and must not wait there.
                 self.drop_unreliable(slot);
                 continue;
             }
@@ -70,9 +72,9 @@ impl Broker {
         self.book(slot);
         let persistent = self.sessions.get(slot).filter(|s| s.persistent).map(|s| s.id);
         if let (Some(through), Some(session)) = (first_sending, persistent) {
-            // A client remembers the packet id of a QoS 2 message. If a power cut made us forget that the message was
-            // ever queued, the id would go to another one, and the client would take that for the same. So these
-            // packets wait until all records so far are on disk.
+            // The client remembers the packet ID of a QoS 2 message. If a power failure lost the queue entry, the ID
+            // would be reused and the client would discard the new message as a duplicate. So these packets wait until
+            // all earlier records are on disk.
             reaction.records.push(Record::OutgoingSent { session, through });
         }
         reaction
@@ -103,7 +105,8 @@ impl Broker {
         }
     }
 
-    /// The id of a QoS 2 message that is sent for the first time.
+    /// Sends or drops the first message of the QoS 1 and 2 queue. Returns its ID if it is a QoS 2 message sent for the
+    /// first time.
     fn take_reliable(
         &mut self,
         now: Millis,
@@ -141,7 +144,7 @@ impl Broker {
         let connection = session.connection.as_mut()?;
         let mut delivery = session.outgoing.queue.pop_front()?;
         let Some((packet, len)) = packet(now, connection, &delivery, &self.no_topic) else {
-            // [MQTT-3.1.2-25]: as if it had been sent.
+            // Discard an oversized message as if it had been sent [MQTT-3.1.2-25].
             session.outgoing.queue.push_front(delivery);
             self.counts.dropped.too_large += 1;
             self.give_up(slot, reaction);
@@ -157,8 +160,8 @@ impl Broker {
         first_sending
     }
 
-    /// Whether the client may not get the next message that waits for it, although it could when that was queued. A QoS 2 message
-    /// that was begun has to be ended.
+    /// Returns `true` if permissions have changed so that the next queued message must not be delivered. QoS 2
+    /// exchanges that have started must complete.
     fn is_first_withheld(&self, slot: Slot) -> bool {
         let Some(session) = self.sessions.get(slot) else { return false };
         let first = session.outgoing.queue.front().filter(|d| d.qos == QoS::AtLeastOnce || d.is_unseen());
@@ -167,7 +170,7 @@ impl Broker {
         })
     }
 
-    /// Whether devices would take it for an operator's word, and its publisher is no operator any more.
+    /// Returns `true` if the message is on an operator topic and its publisher is no longer an operator.
     pub(super) fn is_withdrawn(&self, message: &Message) -> bool {
         message.publisher.as_ref().is_some_and(|publisher| {
             self.authority.is_for_operators(&message.topic) && !self.authority.stands_by(publisher, &message.topic)
@@ -181,7 +184,8 @@ impl Broker {
     }
 }
 
-/// The older of both queues; QoS 0 also where the window of the other is full. And what it costs, no less than its packet has.
+/// Chooses the queue with the older message, or the QoS 0 queue if the window is full. Also returns an upper bound on
+/// the packet size.
 fn next(session: &Session) -> Option<(From, usize)> {
     let connection = session.connection.as_ref()?;
     let open = session.outgoing.in_flight.len() < connection.window;
@@ -197,7 +201,8 @@ fn next(session: &Session) -> Option<(From, usize)> {
     }
 }
 
-/// The packet of a delivery, and its bytes; `None`: larger than the client takes.
+/// Builds the PUBLISH for a delivery and returns it with its size, or `None` if it exceeds the client's maximum packet
+/// size.
 fn packet(now: Millis, to: &mut Connection, delivery: &Delivery, no_topic: &Arc<str>) -> Option<(Packet, usize)> {
     let message = &delivery.message;
     let mut publish = Publish {
@@ -235,11 +240,11 @@ fn packet(now: Millis, to: &mut Connection, delivery: &Delivery, no_topic: &Arc<
     fitting(to, publish)
 }
 
-/// The properties of a delivery but its alias (MQTT 5.0 §3.3.2.3).
+/// Builds the properties of a delivery, except for the topic alias (MQTT 5.0 §3.3.2.3).
 fn properties(now: Millis, delivery: &Delivery) -> Option<Box<Properties>> {
     let mut properties = delivery.message.properties.clone();
     if let Some(at) = delivery.message.expires_at {
-        // What is left; rounded up, so that nothing is delivered that has none left (§3.3.2.3.3).
+        // Round the remaining expiry interval up, so that it is never 0 (§3.3.2.3.3).
         let left = at.saturating_sub(now).div_ceil(1000).max(1);
         properties.get_or_insert_default().message_expiry_s = Some(u32::try_from(left).unwrap_or(u32::MAX));
     }

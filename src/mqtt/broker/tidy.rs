@@ -1,4 +1,4 @@
-//! Everything that is alive as records again, piece by piece, so that the old ones can go. [pure]
+//! Writes the broker's live state as records in batches, so that journal compaction can drop the old ones. [pure]
 
 use std::sync::Arc;
 
@@ -7,26 +7,26 @@ use super::outgoing::{self, Delivery};
 use super::record::{MessageId, Record, SessionId};
 use super::session::{Session, Slot};
 
-/// What a record costs besides texts and payloads, about.
+/// Approximate size of a record in bytes, excluding strings and payloads.
 const RECORD_BYTES: usize = 64;
 
-/// What a QoS 2 message that is not released costs in it, at most.
+/// Maximum size of an unreleased QoS 2 message's entry in a session record, in bytes.
 const INCOMING_BYTES: usize = 24;
 
-/// How far the tidying has come. Begins with its default.
+/// The progress of a compaction. The default value is the start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TidyCursor(Position);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Position {
     Session(Slot),
-    /// The rest of a long queue.
+    /// Continue within a queue that did not fit into one batch.
     Queue {
         slot: Slot,
         session: SessionId,
         after: MessageId,
     },
-    /// After this topic.
+    /// Continue with the retained messages after this topic.
     Retained(Option<Arc<str>>),
 }
 
@@ -37,16 +37,17 @@ impl Default for Position {
 }
 
 impl Broker {
-    /// Bytes that all pieces of [`Self::tidy`] have together, about; rather too many.
+    /// Estimates the total size of the records that [`Self::compact`] produces, erring on the high side.
     pub fn alive_bytes(&self) -> usize {
         let queue = |session: &Session| if session.persistent { session.outgoing.bytes } else { 0 };
         let sessions = self.sessions.from(0).filter(|(_, session)| session.is_on_disk());
         sessions.map(|(_, session)| state_bytes(session) + queue(session)).sum::<usize>() + self.retained.bytes()
     }
 
-    /// The next piece, of some `max_bytes` (more only where one record is larger), and where to go on; `None`: that was
-    /// all. Other records may be written between the pieces. Once all are on disk, what was written before the first
-    /// may be dropped, the oldest first.
+    /// Returns the next batch of about `max_bytes` of records, and the cursor to continue from (`None` when finished).
+    ///
+    /// Other records may be written between batches. Once all batches are on disk, records from before the first batch
+    /// may be dropped, oldest first.
     pub fn tidy(&self, cursor: TidyCursor, max_bytes: usize) -> (Vec<Record>, Option<TidyCursor>) {
         let (mut records, mut bytes, mut position) = (Vec::new(), 0, cursor.0);
         while bytes < max_bytes {
@@ -78,7 +79,7 @@ impl Broker {
     }
 }
 
-/// A session without its queue.
+/// Estimates the record size of a session, excluding its queue.
 fn state_bytes(session: &Session) -> usize {
     RECORD_BYTES
         + session.subscription_bytes
@@ -89,7 +90,7 @@ fn state_bytes(session: &Session) -> usize {
         + session.will.as_ref().map_or(0, |will| outgoing::bytes(&will.message))
 }
 
-/// A session and as much of its queue as there is room for.
+/// Writes a session snapshot with as much of its queue as fits into `left` bytes.
 fn tidy_session(slot: Slot, session: &Session, left: usize, records: &mut Vec<Record>, bytes: &mut usize) -> Position {
     let mut state = session.state();
     let mut size = state_bytes(session);

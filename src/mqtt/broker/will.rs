@@ -1,4 +1,4 @@
-//! Wills: what is published when a connection ends without DISCONNECT (MQTT 5.0 §3.1.2.5). [pure]
+//! Schedules and publishes wills, which are sent when a connection ends without DISCONNECT (MQTT 5.0 §3.1.2.5). [pure]
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use super::session::{Slot, Will};
 use super::{Broker, Due, LastWill, Reaction, Withheld};
 
 impl Broker {
-    /// Another will, or none.
+    /// Replaces or clears a session's will, and records the change.
     pub(super) fn set_will(&mut self, slot: Slot, will: Option<Box<Will>>, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let old = std::mem::replace(&mut session.will, will);
@@ -22,7 +22,8 @@ impl Broker {
                 due_at: will.and_then(|will| will.due_at),
             });
         } else if !session.persistent {
-            // Who leaves promises nothing with that: what it said last is stored also while the journal fails.
+            // No reply waits for these records, so a departing client's last messages are stored even while the journal
+            // is failing.
             if old.is_some_and(|old| old.message.retain) {
                 reaction.unpromised.push(Record::SessionEnded { session: session.id });
             }
@@ -33,7 +34,7 @@ impl Broker {
         self.book(slot);
     }
 
-    /// The connection has ended: the will is due now, or after its delay [MQTT-3.1.2-8].
+    /// Publishes the will of a closed connection, or schedules it if it has a delay [MQTT-3.1.2-8].
     pub(super) fn delay_will(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(will) = session.will.as_ref() else { return };
@@ -48,7 +49,7 @@ impl Broker {
         self.set_will(slot, Some(will), reaction);
     }
 
-    /// Publishes the will if there is one, and its client's identity may still publish on that topic.
+    /// Publishes the session's will, provided that its identity may still publish to the topic.
     pub(super) fn publish_will(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
         let Some(session) = self.sessions.get(slot) else { return };
         let Some(will) = session.will.as_ref() else { return };
@@ -61,7 +62,7 @@ impl Broker {
         if !is_allowed {
             self.counts.dropped.not_allowed += 1;
             if message.retain {
-                // It would have replaced what the client retained there, such as "online", which is not true any more.
+                // The will would have replaced a retained value such as "online", which is now stale.
                 self.forget_retained_of(&owner, &message.topic, reaction);
             }
             reaction.withheld.push(Withheld { owner, client_id, topic: message.topic.clone() });
@@ -71,7 +72,7 @@ impl Broker {
         let expiry_s = message.properties.as_ref().and_then(|p| p.message_expiry_s);
         let publisher = self.publisher(slot, &message.topic, message.retain);
         let message = if expiry_s.is_some() || publisher.is_some() {
-            // §3.1.3.2.4: counted from now.
+            // The will's message expiry interval starts when it is published (§3.1.3.2.4).
             let expires_at = expiry_s.map(|s| now + u64::from(s) * 1000);
             Arc::new(Message { expires_at, publisher, ..(*message).clone() })
         } else {
@@ -80,7 +81,7 @@ impl Broker {
         self.counts.wills += 1;
         self.deliver(now, &message, Some(slot), reaction);
         reaction.published.push(LastWill { message, client_id, owner, bytes });
-        // Last: a power cut in between repeats the will and does not lose it.
+        // Clear the will last, so that a power failure repeats it rather than losing it.
         self.set_will(slot, None, reaction);
     }
 }

@@ -1,11 +1,13 @@
-//! A client's bytes become packets; what the standards forbid is refused. [pure]
+//! Decodes a client's bytes into packets, and rejects everything that the MQTT standards forbid. [pure]
 //!
-//! Property identifiers and reason codes are those of mqtt-protocol-core; the parsing is not. Tried with its 0.7.9, line by line in
-//! `tests/witness.rs`: of 125 forbidden packets its parser takes 49. It refuses some that 5.0 allows (a password without a user
-//! name), which no check around it can undo, and cannot tell reason 0x81 from 0x82 for properties. So nearly everything would have
-//! to be checked on the raw bytes before, and converted after: with just the checks that a plain PUBLISH needs, that takes 1.6 times
-//! (3.1.1) and 1.8 times (5.0) as long as all of it done here, although its `parse` alone is the faster one
-//! (`cargo bench --bench mqtt_packet`). It serves as the second opinion in the tests: what is accepted here, it accepts as well.
+//! Property identifiers and reason codes come from mqtt-protocol-core, but the parsing does not. Its version 0.7.9
+//! accepts 49 of the 125 forbidden packets in `tests/witness.rs`. It also rejects some packets that 5.0 allows (a
+//! password without a user name), which no wrapper can undo, and it cannot tell reason 0x81 from 0x82 for properties.
+//!
+//! Using it would mean checking nearly everything on the raw bytes first and converting afterward. With only the checks
+//! for a plain PUBLISH, that takes 1.6 times (3.1.1) and 1.8 times (5.0) as long as this decoder, although its `parse`
+//! alone is faster (`cargo bench --bench mqtt_packet`). The tests use it as a cross-check: it must accept whatever this
+//! decoder accepts.
 
 mod connect;
 mod kind;
@@ -31,46 +33,47 @@ pub use subscribe::FILTERS_MAX;
 
 use kind::Kind;
 
-/// The packets of one connection, from its first byte on.
+/// A stateful packet decoder for one client connection.
 #[derive(Clone, Debug)]
 pub struct Decoder {
     version: Option<Version>,
     max_packet: u32,
-    /// The message that [`Decoder::next_or_discard`] is throwing away.
+    /// The oversized PUBLISH whose payload [`Decoder::next_or_discard`] is currently discarding.
     oversized: Option<Oversized>,
 }
 
-/// What the first two to five bytes say (MQTT 5.0 §2.1).
+/// The fixed header of a packet, two to five bytes long (MQTT 5.0 §2.1).
 #[derive(Clone, Copy)]
 struct Header {
     kind: Kind,
     flags: u8,
     length: usize,
     body: usize,
-    /// The remaining length takes more bytes than it needs.
+    /// Whether the remaining length is encoded in more bytes than necessary.
     overlong: bool,
 }
 
 impl Decoder {
-    /// `max_packet`: bytes of the largest packet that is taken, its fixed header included (MQTT 5.0 §3.2.2.3.6).
+    /// Creates a decoder that accepts packets of up to `max_packet` bytes, including the fixed header (MQTT 5.0
+    /// §3.2.2.3.6).
     pub fn new(max_packet: u32) -> Self {
         Self { version: None, max_packet, oversized: None }
     }
 
-    /// Takes larger packets, or smaller ones, from now on.
     pub fn set_max_packet(&mut self, max_packet: u32) {
         self.max_packet = max_packet;
     }
 
-    /// What CONNECT said; `None` before it.
+    /// Returns the protocol version from CONNECT, or `None` before CONNECT is decoded.
     pub fn version(&self) -> Option<Version> {
         self.version
     }
 
-    /// Takes the next packet off the buffer. `None`: it is not there as a whole; read more and call again.
+    /// Removes the next packet from `buffer`, or returns `None` if more bytes are needed.
     ///
-    /// Nothing is taken off with an error, and asking again gives it again: the connection must end. A packet that is too large, or that
-    /// a client may not send, is refused from its first bytes, so that a buffer never has to hold more than `max_packet`.
+    /// An error consumes nothing and repeats on every call, so the connection must be closed. Oversized packets and
+    /// packets that clients may not send are rejected from their first bytes, so the buffer never needs more than
+    /// `max_packet` bytes.
     pub fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<Packet>, PacketError> {
         let Some(header) = self.header(buffer)? else { return Ok(None) };
         let Some(body) = buffer.get(header.length..header.length + header.body) else { return Ok(None) };
@@ -79,8 +82,10 @@ impl Decoder {
         Ok(Some(packet))
     }
 
-    /// Takes the next packet off the buffer like [`Decoder::next`], and a message that is too large as [`Packet::Oversized`], when all of
-    /// it has come. Until then the buffer holds its topic and properties, 128 KiB at most.
+    /// Like [`Decoder::next`], but discards the payload of an oversized PUBLISH and returns it as
+    /// [`Packet::Oversized`].
+    ///
+    /// Until the whole packet has arrived, the buffer holds only its topic and properties, at most 128 KiB.
     pub fn next_or_discard(&mut self, buffer: &mut BytesMut) -> Result<Option<Packet>, PacketError> {
         if self.oversized.is_none() {
             match (self.next(buffer), self.version) {
@@ -94,12 +99,12 @@ impl Decoder {
         Ok(message.map(|(message, bytes)| Packet::Oversized(Box::new(message), bytes)))
     }
 
-    /// Returns the bytes of the packet that `buffer` has the beginning of; `None`: its fixed header is not there.
+    /// Returns the total size of the packet at the start of `buffer`, or `None` if its fixed header is incomplete.
     pub fn packet_bytes(buffer: &[u8]) -> Option<usize> {
         remaining_length(buffer.get(1..)?).map(|(body, bytes)| 1 + bytes + body)
     }
 
-    /// Returns how many bytes of the packet that is coming were thrown away.
+    /// Returns how many bytes of the current oversized packet have been discarded.
     pub fn discarded(&self) -> usize {
         self.oversized.as_ref().map_or(0, Oversized::discarded)
     }
@@ -124,11 +129,11 @@ impl Decoder {
         if u32::try_from(size).is_ok_and(|size| size <= self.max_packet) {
             return Ok(header);
         }
-        let what = format!("{size} bytes, and at most {} are taken (MQTT 5.0 §3.2.2.3.6)", self.max_packet);
+        let what = format!("the packet has {size} bytes, the limit is {} (MQTT 5.0 §3.2.2.3.6)", self.max_packet);
         Err(PacketError { what: what.into(), ..self.refuse(header.kind, fault(Reason::PACKET_TOO_LARGE, "")) })
     }
 
-    /// Whether this packet may come now, as far as its first byte tells (MQTT 5.0 §2.1.2, §2.1.3).
+    /// Checks that the packet type and flags are allowed in the connection's current state (MQTT 5.0 §2.1.2, §2.1.3).
     fn admit(&self, kind: Kind, flags: u8) -> Result<(), Fault> {
         const FLAGS: Fault = malformed("wrong flags in the fixed header (MQTT 5.0 §2.1.3, 3.1.1 §2.2.2)");
         let wanted = match kind {
@@ -138,7 +143,7 @@ impl Decoder {
                 return Err(malformed("packet type 15 (3.1.1 §2.2.1)"));
             }
             Kind::Connack | Kind::Suback | Kind::Unsuback | Kind::Pingresp => {
-                return Err(forbidden("only a server sends this (MQTT 5.0 §2.1.2, 3.1.1 §2.2.1)"));
+                return Err(forbidden("only a server may send this packet (MQTT 5.0 §2.1.2, 3.1.1 §2.2.1)"));
             }
             Kind::Pubrel | Kind::Subscribe | Kind::Unsubscribe => 0x02,
             _ => 0,
@@ -182,7 +187,7 @@ impl Decoder {
             Kind::Pingreq => body.end().map(|()| Packet::Pingreq),
             Kind::Disconnect => disconnect(body, version).map(|d| Packet::Disconnect(Box::new(d))),
             Kind::Auth => auth(body).map(Packet::Auth),
-            // Refused by `admit` already.
+            // Unreachable: `admit` has already rejected these types.
             Kind::Reserved | Kind::Connect | Kind::Connack | Kind::Suback | Kind::Unsuback | Kind::Pingresp => {
                 Err(forbidden("not a client's packet (MQTT 5.0 §2.1.2)"))
             }
@@ -195,7 +200,8 @@ impl Decoder {
     }
 }
 
-/// Returns the remaining length (MQTT 5.0 §2.1.4) and how many bytes it takes, or `None` if its end is not there.
+/// Returns the remaining length (MQTT 5.0 §2.1.4) and the number of bytes that encode it, or `None` if it is
+/// incomplete.
 #[inline]
 fn remaining_length(lengths: &[u8]) -> Option<(usize, usize)> {
     let mut value = 0;
@@ -213,7 +219,8 @@ fn refuse(version: Option<Version>, kind: Kind, fault: Fault) -> PacketError {
     PacketError { packet: kind.name(), reason: fault.reason, what: Cow::Borrowed(fault.what), answer }
 }
 
-/// 3.1.1 answers a CONNECT only where it has a return code for it, and closes without a word otherwise (MQTT-3.1.4-1).
+/// Builds the error for an invalid CONNECT. MQTT 3.1.1 sends a CONNACK only if a return code fits, and otherwise just
+/// closes (MQTT-3.1.4-1).
 fn refuse_connect(fault: Fault, version: Option<Version>) -> PacketError {
     let answer = match (version, fault.reason) {
         (Some(Version::V5), _) => Answer::Connack(Version::V5),
@@ -225,9 +232,9 @@ fn refuse_connect(fault: Fault, version: Option<Version>) -> PacketError {
     PacketError { packet: Kind::Connect.name(), reason: fault.reason, what: Cow::Borrowed(fault.what), answer }
 }
 
-const REASON: Fault = forbidden("a reason code that this packet does not have (MQTT 5.0 §2.4)");
+const REASON: Fault = forbidden("the reason code is not valid for this packet type (MQTT 5.0 §2.4)");
 
-/// PUBACK, PUBREC, PUBREL, PUBCOMP (MQTT 5.0 §3.4 to §3.7): reason and properties may be left out.
+/// Decodes PUBACK, PUBREC, PUBREL or PUBCOMP (MQTT 5.0 §3.4 to §3.7). The reason code and properties are optional.
 fn ack<Code: TryFrom<u8>>(body: &mut Reader<'_>, version: Version) -> Result<Ack, Fault> {
     let mut ack = Ack { packet_id: body.packet_id()?, reason: Reason::SUCCESS, reason_string: None };
     if version == Version::V5 && !body.is_empty() {
@@ -245,7 +252,7 @@ fn reason<Code: TryFrom<u8>>(body: &mut Reader<'_>) -> Result<Reason, Fault> {
     if Code::try_from(code).is_ok() { Ok(Reason(code)) } else { Err(REASON) }
 }
 
-/// MQTT 5.0 §3.14, 3.1.1 §3.14.
+/// Decodes a DISCONNECT packet (MQTT 5.0 §3.14, 3.1.1 §3.14).
 fn disconnect(body: &mut Reader<'_>, version: Version) -> Result<Disconnect, Fault> {
     let mut disconnect = Disconnect { reason: Reason::SUCCESS, session_expiry_s: None, reason_string: None };
     if version == Version::V5 && !body.is_empty() {
@@ -269,12 +276,12 @@ fn disconnect(body: &mut Reader<'_>, version: Version) -> Result<Disconnect, Fau
     Ok(disconnect)
 }
 
-/// The rows of MQTT 5.0 §3.14.2.1, table 3-10, that a client may send.
+/// Returns `true` if a client may use this DISCONNECT reason code (MQTT 5.0 §3.14.2.1, table 3-10).
 fn clients_reason(reason: Reason) -> bool {
     matches!(reason.0, 0x00 | 0x04 | 0x80..=0x83 | 0x90 | 0x93..=0x99)
 }
 
-/// MQTT 5.0 §3.15. A method must be named, except with success, which a client does not send.
+/// Decodes an AUTH packet (MQTT 5.0 §3.15). A client must name a method, and must not send the success code.
 fn auth(body: &mut Reader<'_>) -> Result<Reason, Fault> {
     const NO_METHOD: Fault = forbidden("AUTH without an authentication method (MQTT 5.0 §3.15.2.2.2)");
     if body.is_empty() {

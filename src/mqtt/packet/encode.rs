@@ -1,4 +1,4 @@
-//! Packets become bytes, in the shortest form that the standards allow. [pure]
+//! Encodes packets in the shortest form that the MQTT standards allow. [pure]
 
 mod body;
 
@@ -7,37 +7,31 @@ use mqtt_protocol_core::mqtt::packet::FixedHeader;
 
 use super::{Packet, Publish, Reason, Version};
 
-/// A packet that no bytes can say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
-    /// A length does not fit into its field.
-    #[error("a string or binary field of {0} bytes, and 65,535 is the most (MQTT 5.0 §1.5.4)")]
+    #[error("a string or binary field has {0} bytes, the limit is 65,535 (MQTT 5.0 §1.5.4)")]
     FieldTooLong(usize),
-    /// The packet is longer than the fixed header can say.
-    #[error("a packet of {0} bytes, and the most is 268,435,455 (MQTT 5.0 §2.1.4)")]
+    #[error("the packet has {0} bytes, the protocol limit is 268,435,455 (MQTT 5.0 §2.1.4)")]
     TooLong(usize),
-    /// The other side takes no packet of this size: what 5.0 tells to do then is not to send it (MQTT 5.0 §3.1.2.11.4).
-    #[error("a packet of {size} bytes, and the client takes {max} (MQTT 5.0 §3.1.2.11.4)")]
+    /// The packet exceeds the client's maximum packet size, so it must not be sent (MQTT 5.0 §3.1.2.11.4).
+    #[error("the packet has {size} bytes, the client accepts at most {max} (MQTT 5.0 §3.1.2.11.4)")]
     TooLarge {
-        /// Bytes of the packet.
         size: usize,
-        /// Bytes that the client takes.
         max: u32,
     },
-    /// 3.1.1 has no AUTH.
-    #[error("MQTT 3.1.1 has no {0}")]
+    #[error("MQTT 3.1.1 does not support {0} packets")]
     NotInVersion(&'static str),
 }
 
-/// Longest remaining length (MQTT 5.0 §1.5.5).
+/// The largest value of the Remaining Length field (MQTT 5.0 §1.5.5).
 const REMAINING_MAX: usize = 268_435_455;
 
-/// Appends the packet. With an error nothing is appended.
+/// Appends the encoded packet to `to`. On error, nothing is appended.
 ///
-/// What 3.1.1 does not have is left out, and its return codes stand for the reasons: see [`return_code`] for CONNACK; SUBACK has 0x80
-/// for every refusal, UNSUBACK none. DISCONNECT in 3.1.1 is the client's only: a server closes without a word.
+/// For MQTT 3.1.1, fields of 5.0 are omitted and reason codes become return codes. CONNACK uses [`return_code`], SUBACK
+/// uses 0x80 for every failure, and UNSUBACK has none. In 3.1.1 only clients send DISCONNECT, and a server just closes.
 pub fn encode(packet: &Packet, version: Version, to: &mut BytesMut) -> Result<(), EncodeError> {
-    // The answer to nearly every packet.
+    // Fast path for plain acknowledgments, by far the most common reply.
     if let Packet::Puback(ack) | Packet::Pubrec(ack) | Packet::Pubrel(ack) | Packet::Pubcomp(ack) = packet
         && (version == Version::V311 || (ack.reason == Reason::SUCCESS && ack.reason_string.is_none()))
     {
@@ -53,8 +47,8 @@ pub fn encode(packet: &Packet, version: Version, to: &mut BytesMut) -> Result<()
     Ok(())
 }
 
-/// Appends the packet to what goes to a client that takes `max` bytes at most, without the reason string if that makes it fit
-/// (MQTT 5.0 §3.2.2.3.9, §3.4.2.2.2, §3.14.2.2.3). With an error nothing is appended.
+/// Appends a packet of at most `max` bytes, dropping its reason string if necessary (MQTT 5.0 §3.2.2.3.9, §3.4.2.2.2,
+/// §3.14.2.2.3). On error, nothing is appended.
 pub fn encode_up_to(packet: &mut Packet, version: Version, max: u32, to: &mut BytesMut) -> Result<(), EncodeError> {
     let fits = |size: usize| u32::try_from(size).is_ok_and(|size| size <= max);
     if !fits(encoded_len(packet, version)?) {
@@ -74,7 +68,8 @@ pub fn encode_up_to(packet: &mut Packet, version: Version, max: u32, to: &mut By
     encode(packet, version, to)
 }
 
-/// Bytes that [`encode`] appends: to be compared with the other side's maximum packet size (MQTT 5.0 §3.1.2.11.4).
+/// Returns the number of bytes that [`encode`] appends, for comparison with the peer's maximum packet size (MQTT 5.0
+/// §3.1.2.11.4).
 pub fn encoded_len(packet: &Packet, version: Version) -> Result<usize, EncodeError> {
     let length = body_len(packet, version)?;
     Ok(1 + variable_len(length) + length)
@@ -93,7 +88,7 @@ fn body_len(packet: &Packet, version: Version) -> Result<usize, EncodeError> {
     }
 }
 
-/// The CONNACK return code of 3.1.1 (§3.2.2.3) for a reason code of 5.0.
+/// Maps an MQTT 5.0 reason code to an MQTT 3.1.1 CONNACK return code (§3.2.2.3).
 pub fn return_code(reason: Reason) -> u8 {
     match reason {
         Reason::SUCCESS => 0,
@@ -101,7 +96,7 @@ pub fn return_code(reason: Reason) -> u8 {
         Reason::CLIENT_ID_NOT_VALID => 2,
         Reason::BAD_USER_NAME_OR_PASSWORD => 4,
         Reason::NOT_AUTHORIZED | Reason::BANNED | Reason::BAD_AUTHENTICATION_METHOD => 5,
-        // Server unavailable: for all that has no code of its own.
+        // Everything without a code of its own becomes "server unavailable".
         _ => 3,
     }
 }
@@ -142,13 +137,13 @@ fn variable_len(value: usize) -> usize {
     }
 }
 
-/// Where a body goes: into a buffer, or only counted.
+/// A destination for encoded bytes: either a buffer or a length counter.
 trait Sink {
     fn bytes(&mut self, bytes: &[u8]);
 
-    /// With its length in front (MQTT 5.0 §1.5.4, §1.5.6).
+    /// Writes a string or binary field with its two-byte length prefix (MQTT 5.0 §1.5.4, §1.5.6).
     fn field(&mut self, bytes: &[u8]) {
-        let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX); // a longer one was refused when it was counted
+        let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX); // the counting pass rejects longer fields
         self.u16(length);
         self.bytes(bytes);
     }
@@ -165,7 +160,7 @@ trait Sink {
         self.bytes(&value.to_be_bytes());
     }
 
-    /// Variable byte integer (MQTT 5.0 §1.5.5).
+    /// Writes a variable byte integer (MQTT 5.0 §1.5.5).
     fn variable(&mut self, mut value: usize) {
         while value >= 0x80 {
             self.u8((value & 0x7F) as u8 | 0x80);

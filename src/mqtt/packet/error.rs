@@ -1,11 +1,13 @@
-//! Why a packet is refused, and what the client is told. [pure]
+//! Errors for invalid packets, and the reply that the client gets before it is disconnected. [pure]
 
 use std::borrow::Cow;
 
 use super::{Connack, Disconnect, Packet, Reason, Version};
 
-/// A rule that the bytes break; the sentence names the thing and the section. MQTT 5.0 §1.2 tells two kinds apart: malformed is what
-/// cannot be parsed, a protocol error what can be, but is not allowed.
+/// A violated protocol rule, with a description that cites the section of the standard.
+///
+/// MQTT 5.0 §1.2 distinguishes malformed packets, which cannot be parsed, from protocol errors, which parse but are not
+/// allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
     pub(super) reason: Reason,
@@ -24,34 +26,34 @@ pub(super) const fn fault(reason: Reason, what: &'static str) -> Fault {
     Fault { reason, what }
 }
 
-/// What a client gets to hear before the connection is closed.
+/// The packet to send to a client before closing its connection because of an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Nothing: 3.1.1 has no words for it, or it is not known to be an MQTT client (3.1.1 §4.8, MQTT-3.1.4-1).
+    /// Send nothing, because MQTT 3.1.1 has no suitable reply or the peer may not be an MQTT client (3.1.1 §4.8,
+    /// MQTT-3.1.4-1).
     Silence,
-    /// CONNACK in this version.
+    /// Send a CONNACK in this protocol version.
     Connack(Version),
-    /// DISCONNECT, 5.0 only (MQTT 5.0 §4.13).
+    /// Send a DISCONNECT, which only MQTT 5.0 servers may do (MQTT 5.0 §4.13).
     Disconnect,
 }
 
-/// A packet that the standard forbids. The connection must end: send [`PacketError::answer_packet`], then close.
+/// An error for a packet that violates the standard. The caller must send [`PacketError::reply_packet`] and close the
+/// connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{packet} refused, reason {:#04x}: {what}", .reason.0)]
+#[error("{packet} rejected with reason code {:#04x}: {what}", .reason.0)]
 pub struct PacketError {
-    /// Name of the packet in the standard.
+    /// The packet type's name in the standard, such as "PUBLISH".
     pub packet: &'static str,
-    /// MQTT 5.0's reason code.
     pub reason: Reason,
-    /// The rule, with its section.
+    /// The violated rule, with its section in the standard.
     pub what: Cow<'static, str>,
-    /// How to tell the client.
     pub answer: Answer,
 }
 
 impl PacketError {
-    /// The packet to send, and in which version, before closing. Both may carry a reason string whatever the client asked for
-    /// (MQTT 5.0 §3.1.2.11.7).
+    /// Returns the packet to send before closing, and its protocol version. CONNACK and DISCONNECT may always carry a
+    /// reason string (MQTT 5.0 §3.1.2.11.7).
     pub fn answer_packet(&self) -> Option<(Packet, Version)> {
         let reason_string = Some(self.what.clone().into_owned());
         match self.answer {
@@ -68,7 +70,7 @@ impl PacketError {
 }
 
 impl Connack {
-    /// A refusal: no session, nothing but the reason.
+    /// Creates a CONNACK that rejects the connection and carries only the reason code.
     pub fn refused(reason: Reason) -> Self {
         Self {
             session_present: false,

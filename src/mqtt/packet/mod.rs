@@ -1,7 +1,7 @@
-//! MQTT control packets as the rest of the listener sees them: one set of types for 3.1.1 and 5.0. [pure]
+//! MQTT control packets, with one set of types for versions 3.1.1 and 5.0. [pure]
 //!
-//! [`decode`] turns a client's bytes into packets and refuses what the standards forbid; [`encode`] writes the
-//! server's packets. Field names are those of MQTT 5.0; what 3.1.1 does not have stays at its default.
+//! [`decode`] parses and validates a client's bytes, and [`encode`] writes the server's packets. Field names follow
+//! MQTT 5.0. Fields that 3.1.1 lacks keep their default values.
 
 pub mod decode;
 pub mod encode;
@@ -18,32 +18,24 @@ pub use decode::{Decoder, Oversized};
 pub use encode::{EncodeError, encode, encode_up_to, encoded_len};
 pub use error::{Answer, PacketError};
 
-/// A packet identifier: never zero (MQTT 5.0 §2.2.1, 3.1.1 §2.3.1).
+/// A packet identifier, which is never zero (MQTT 5.0 §2.2.1, 3.1.1 §2.3.1).
 pub type PacketId = NonZeroU16;
 
-/// Protocol version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Version {
-    /// MQTT 3.1.1 (protocol level 4).
     V311,
-    /// MQTT 5.0.
     V5,
 }
 
-/// Quality of service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum QoS {
-    /// 0
     #[default]
     AtMostOnce,
-    /// 1
     AtLeastOnce,
-    /// 2
     ExactlyOnce,
 }
 
-/// A reason code (MQTT 5.0 §2.4). In 3.1.1 only CONNACK and SUBACK have one, with their own numbers:
-/// the encoder translates.
+/// An MQTT 5.0 reason code (§2.4). For 3.1.1, the encoder translates it into the return codes of CONNACK and SUBACK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Reason(pub u8);
 impl Reason {
@@ -82,96 +74,83 @@ impl Reason {
     pub const SHARED_SUBSCRIPTIONS_NOT_SUPPORTED: Self = Self(0x9E);
     pub const CONNECTION_RATE_EXCEEDED: Self = Self(0x9F);
 
-    /// An error, that is 0x80 or greater.
+    /// Returns `true` for failure codes, which are 0x80 or greater.
     pub fn is_error(self) -> bool {
         self.0 >= 0x80
     }
 }
 
-/// A control packet, in either direction.
+/// An MQTT control packet, sent by either the client or the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Packet {
-    /// Client to server, first of all.
     Connect(Box<Connect>),
-    /// Its answer.
     Connack(Box<Connack>),
-    /// A message, either way.
     Publish(Box<Publish>),
-    /// A message that is too large: without its payload, which was thrown away, and the bytes of its packet.
+    /// A PUBLISH that exceeded the size limit, with its payload discarded. The number is the original packet size in
+    /// bytes.
     Oversized(Box<Publish>, usize),
-    /// QoS 1: taken.
     Puback(Ack),
-    /// QoS 2: received.
     Pubrec(Ack),
-    /// QoS 2: released.
     Pubrel(Ack),
-    /// QoS 2: complete.
     Pubcomp(Ack),
-    /// Client to server.
     Subscribe(Box<Subscribe>),
-    /// Its answer, one reason for each filter: 0, 1, 2 the granted QoS, or an error.
+    /// The reply to SUBSCRIBE, with the granted QoS (0, 1 or 2) or an error code for each filter.
     Suback(Answers),
-    /// Client to server.
     Unsubscribe(Box<Unsubscribe>),
-    /// Its answer; 3.1.1 has no reasons there.
+    /// The reply to UNSUBSCRIBE. In MQTT 3.1.1 it carries no reason codes.
     Unsuback(Answers),
-    /// Client to server.
     Pingreq,
-    /// Its answer.
     Pingresp,
-    /// Either way in 5.0, client to server in 3.1.1.
+    /// Sent by either side in MQTT 5.0, and only by the client in 3.1.1.
     Disconnect(Box<Disconnect>),
-    /// 5.0 enhanced authentication: decoded, and refused (no method is offered).
+    /// MQTT 5.0 enhanced authentication. It is decoded and then rejected, since no method is supported.
     Auth(Reason),
 }
 
-/// CONNECT (MQTT 5.0 §3.1).
+/// The fields of a CONNECT packet (MQTT 5.0 §3.1).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connect {
-    /// Which protocol the connection speaks.
     pub version: Version,
-    /// It is another broker's bridge (3.1.1; mosquitto says so).
+    /// Whether the client is another broker's bridge, as mosquitto signals in MQTT 3.1.1.
     pub bridge: bool,
-    /// Clean start; in 3.1.1 clean session.
+    /// The Clean Start flag, called Clean Session in MQTT 3.1.1.
     pub clean_start: bool,
-    /// Seconds; 0: none.
+    /// Keep alive interval in seconds, or 0 to disable it.
     pub keep_alive_s: u16,
-    /// Empty: the server assigns one.
+    /// The client identifier. If it is empty, the server assigns one.
     pub client_id: String,
-    /// Published when the connection ends without DISCONNECT.
+    /// The message to publish if the connection ends without DISCONNECT.
     pub will: Option<Will>,
-    /// User name.
     pub user_name: Option<String>,
-    /// Password, binary.
     pub password: Option<Bytes>,
-    /// Seconds; `u32::MAX`: never. `None`: ends with the connection. In 3.1.1: `u32::MAX` unless clean.
+    /// Session expiry interval in seconds. `u32::MAX` means never, and `None` ends the session with the connection.
+    /// MQTT 3.1.1 without Clean Session maps to `u32::MAX`.
     pub session_expiry_s: Option<u32>,
-    /// How many QoS 1 and 2 messages the client takes at once; default 65,535.
+    /// Maximum number of QoS 1 and 2 messages in flight to the client. Defaults to 65,535.
     pub receive_maximum: NonZeroU16,
-    /// Largest packet the client takes.
+    /// Size in bytes of the largest packet that the client accepts.
     pub maximum_packet_size: Option<u32>,
-    /// Aliases the client takes; 0: none.
+    /// Number of topic aliases that the client accepts from the server.
     pub topic_alias_maximum: u16,
-    /// The client wants response information (we have none).
+    /// Whether the client requests response information, which this broker never sends.
     pub request_response_information: bool,
-    /// The client wants reason strings; default true.
+    /// Whether the client accepts reason strings on acknowledgments. Defaults to `true`.
     pub request_problem_information: bool,
-    /// Enhanced authentication, which is not offered.
+    /// The requested enhanced authentication method. This broker supports none.
     pub authentication_method: Option<String>,
-    /// User properties.
     pub user_properties: Vec<(String, String)>,
 }
 
-/// The will (MQTT 5.0 §3.1.2.5, §3.1.3.2).
+/// The will message of a CONNECT packet (MQTT 5.0 §3.1.2.5, §3.1.3.2).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Will {
-    /// The message: topic, QoS, retain, payload, properties. No packet id.
+    /// The message to publish. It has no packet ID.
     pub message: Publish,
-    /// Seconds between the end of the connection and the message.
+    /// Seconds between the end of the connection and publishing the will.
     pub delay_s: u32,
 }
 
-/// CONNACK (MQTT 5.0 §3.2). `None`: the property is left out.
+/// The fields of a CONNACK packet (MQTT 5.0 §3.2). Properties that are `None` are omitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connack {
     pub session_present: bool,
@@ -185,117 +164,109 @@ pub struct Connack {
     pub server_keep_alive_s: Option<u16>,
 }
 
-/// PUBLISH (MQTT 5.0 §3.3).
+/// The fields of a PUBLISH packet (MQTT 5.0 §3.3).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publish {
-    /// Sent before.
+    /// The DUP flag, set if this may be a retransmission.
     pub dup: bool,
-    /// Quality of service.
     pub qos: QoS,
-    /// Retain.
     pub retain: bool,
-    /// Topic name; empty only with a topic alias.
+    /// The topic name, which may be empty only if a topic alias is used.
     pub topic: Arc<str>,
-    /// With QoS 1 and 2.
+    /// Present for QoS 1 and 2 only.
     pub packet_id: Option<PacketId>,
-    /// 5.0 only; `None`: no property at all.
+    /// The MQTT 5.0 properties, or `None` if the packet has none.
     pub properties: Option<Box<Properties>>,
-    /// Application message.
     pub payload: Bytes,
 }
 
-/// Properties of PUBLISH and of a will (MQTT 5.0 §3.3.2.3).
+/// The properties of a PUBLISH packet or a will (MQTT 5.0 §3.3.2.3).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Properties {
-    /// The payload is UTF-8 (indicator 1).
+    /// The Payload Format Indicator, `Some(true)` if the payload is declared to be UTF-8.
     pub payload_is_utf8: Option<bool>,
     pub message_expiry_s: Option<u32>,
     pub topic_alias: Option<NonZeroU16>,
     pub response_topic: Option<Arc<str>>,
     pub correlation_data: Option<Bytes>,
-    /// In order, names may repeat.
+    /// User properties in their original order. Names may repeat.
     pub user: Vec<(String, String)>,
-    /// Server to client only.
+    /// Identifiers of the matching subscriptions. Only the server sends them.
     pub subscription_ids: Vec<u32>,
     pub content_type: Option<String>,
 }
 
-/// PUBACK, PUBREC, PUBREL, PUBCOMP.
+/// The fields of a PUBACK, PUBREC, PUBREL or PUBCOMP packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// Of which message.
     pub packet_id: PacketId,
-    /// In 3.1.1 always success.
+    /// The reason code, which is always success in MQTT 3.1.1.
     pub reason: Reason,
-    /// For people; only sent where the client asked for problem information.
+    /// Human-readable explanation, sent only if the client requested problem information.
     pub reason_string: Option<String>,
 }
 
-/// SUBSCRIBE (MQTT 5.0 §3.8).
+/// The fields of a SUBSCRIBE packet (MQTT 5.0 §3.8).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subscribe {
-    /// Of the answer.
     pub packet_id: PacketId,
-    /// From 1 to 268,435,455.
+    /// The subscription identifier, from 1 to 268,435,455.
     pub subscription_id: Option<u32>,
-    /// At least one.
+    /// The requested filters. Never empty.
     pub filters: Vec<FilterOptions>,
 }
 
-/// One filter of a SUBSCRIBE (MQTT 5.0 §3.8.3.1). In 3.1.1 only the QoS.
+/// One topic filter of a SUBSCRIBE with its options (MQTT 5.0 §3.8.3.1). MQTT 3.1.1 sets only the QoS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilterOptions {
-    /// As sent, `$share/…` included; valid UTF-8, not empty, no NUL. Its form is checked by `topic::filter`,
-    /// because a wrong one is answered in SUBACK and does not end the connection.
+    /// The filter as sent, including any `$share/…` prefix. It is non-empty UTF-8 without NUL.
+    ///
+    /// Its syntax is checked later by `topic::filter`, because an invalid filter gets an error in SUBACK rather than a
+    /// disconnect.
     pub filter: String,
-    /// The most that is delivered.
+    /// The maximum QoS at which messages are delivered.
     pub qos: QoS,
-    /// Not what this client published itself.
+    /// Whether to skip messages that this client published itself.
     pub no_local: bool,
-    /// Keep the retain flag as published.
+    /// Whether forwarded messages keep their original RETAIN flag.
     pub retain_as_published: bool,
-    /// When retained messages are sent.
     pub retain_handling: RetainHandling,
 }
 
-/// Retain handling (MQTT 5.0 §3.8.3.1).
+/// The subscription option that controls when retained messages are sent (MQTT 5.0 §3.8.3.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RetainHandling {
-    /// At every subscribe.
+    /// Send retained messages on every SUBSCRIBE.
     #[default]
     Send,
-    /// Only if the subscription is new.
+    /// Send retained messages only if the subscription is new.
     SendIfNew,
-    /// Never.
     DoNotSend,
 }
 
-/// SUBACK and UNSUBACK.
+/// The fields of a SUBACK or UNSUBACK packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answers {
-    /// Of the request.
     pub packet_id: PacketId,
-    /// One for each filter, in order.
+    /// One reason code for each filter of the request, in the same order.
     pub reasons: Vec<Reason>,
 }
 
-/// UNSUBSCRIBE (MQTT 5.0 §3.10).
+/// The fields of an UNSUBSCRIBE packet (MQTT 5.0 §3.10).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsubscribe {
-    /// Of the answer.
     pub packet_id: PacketId,
-    /// At least one.
+    /// The filters to remove. Never empty.
     pub filters: Vec<String>,
 }
 
-/// DISCONNECT (MQTT 5.0 §3.14).
+/// The fields of a DISCONNECT packet (MQTT 5.0 §3.14).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disconnect {
-    /// In 3.1.1 always success.
+    /// The reason code, which is always success in MQTT 3.1.1.
     pub reason: Reason,
-    /// Client to server: a new expiry, in seconds.
+    /// A new session expiry interval in seconds. Only clients may send it.
     pub session_expiry_s: Option<u32>,
-    /// For people.
     pub reason_string: Option<String>,
 }
 

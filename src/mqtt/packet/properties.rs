@@ -1,4 +1,4 @@
-//! The property block of an MQTT 5.0 packet (§2.2.2): which follow, each at most once, none that does not belong. [pure]
+//! Reads the property block of an MQTT 5.0 packet (§2.2.2), rejecting duplicate and misplaced properties. [pure]
 
 use mqtt_protocol_core::mqtt::packet::PropertyId;
 
@@ -7,15 +7,16 @@ use super::reader::Reader;
 use super::{Properties, Reason};
 use bytes::Bytes;
 
-/// User properties of one packet. Five bytes on the wire become 48 in memory, so a count bounds what a packet's size does not;
-/// far more than any known client sends.
+/// Maximum number of user properties per packet, far above what any known client sends. The packet size alone is a poor
+/// bound, since 5 bytes on the wire take 48 in memory.
 pub const USER_PROPERTIES_MAX: usize = 1_000;
 
-/// A property that does not belong to its packet is malformed, not a protocol error (MQTT 5.0 §2.2.2.2).
+/// The error for a property in the wrong packet type, which counts as malformed rather than as a protocol error (MQTT
+/// 5.0 §2.2.2.2).
 pub(super) const DOES_NOT_BELONG: Fault =
     malformed("a property that does not belong to this packet (MQTT 5.0 §2.2.2.2)");
 
-/// Properties of a packet, one after the other: [`Block::next`], then read its value.
+/// A cursor over a packet's properties. Call [`PropertyBlock::next`] for an identifier, then read its value.
 #[derive(Debug)]
 pub(super) struct Block<'a> {
     reader: Reader<'a>,
@@ -24,7 +25,7 @@ pub(super) struct Block<'a> {
 }
 
 impl<'a> Block<'a> {
-    /// Takes the block off the packet.
+    /// Consumes the length-prefixed property block from `packet`.
     #[inline]
     pub(super) fn from(packet: &mut Reader<'a>) -> Result<Self, Fault> {
         let length = packet.variable()?;
@@ -36,13 +37,14 @@ impl<'a> Block<'a> {
         self.reader.is_empty()
     }
 
-    /// Which property follows. The identifier is a variable byte integer, but all that exist have one byte.
+    /// Reads the next property identifier. It is formally a variable byte integer, but all defined identifiers fit in
+    /// one byte.
     pub(super) fn next(&mut self) -> Result<Option<PropertyId>, Fault> {
         if self.reader.is_empty() {
             return Ok(None);
         }
         let id = PropertyId::try_from(self.reader.u8()?)
-            .map_err(|_| malformed("a property that does not exist (MQTT 5.0 §2.2.2.2)"))?;
+            .map_err(|_| malformed("unknown property identifier (MQTT 5.0 §2.2.2.2)"))?;
         let bit = 1 << id.as_u8();
         if id == PropertyId::UserProperty {
             self.user += 1;
@@ -50,7 +52,7 @@ impl<'a> Block<'a> {
                 return Err(fault(Reason::QUOTA_EXCEEDED, "more than 1,000 user properties; send fewer"));
             }
         } else if self.seen & bit != 0 {
-            return Err(forbidden("a property is there twice (MQTT 5.0 §2.2.2.2, §3.1.2.11 and others)"));
+            return Err(forbidden("duplicate property (MQTT 5.0 §2.2.2.2, §3.1.2.11 and others)"));
         }
         self.seen |= bit;
         Ok(Some(id))
@@ -64,14 +66,14 @@ impl<'a> Block<'a> {
         Ok((self.reader.string()?.to_owned(), self.reader.string()?.to_owned()))
     }
 
-    /// Reads a value that nobody asks for, with all its rules.
+    /// Validates a user property and discards it.
     pub(super) fn skip_user_property(&mut self) -> Result<(), Fault> {
         self.reader.string()?;
         self.reader.string()?;
         Ok(())
     }
 
-    /// One of the properties that PUBLISH and a will have in common (MQTT 5.0 §3.1.3.2, §3.3.2.3).
+    /// Reads the value of a property that both PUBLISH and wills may have (MQTT 5.0 §3.1.3.2, §3.3.2.3).
     pub(super) fn message_property(&mut self, id: PropertyId, to: &mut Properties) -> Result<(), Fault> {
         match id {
             PropertyId::PayloadFormatIndicator => to.payload_is_utf8 = Some(self.reader.flag()?),
@@ -91,8 +93,8 @@ fn response_topic<'a>(reader: &mut Reader<'a>) -> Result<&'a str, Fault> {
     if topic.is_empty() { Err(malformed("an empty response topic (MQTT 5.0 §3.3.2.3.5, §4.7.3)")) } else { Ok(topic) }
 }
 
-/// Properties of which only the reason string and user properties may be there, and nobody asks for either: PUBACK, PUBREC, PUBREL,
-/// PUBCOMP (MQTT 5.0 §3.4.2.2). Returns the reason string.
+/// Reads the properties of PUBACK, PUBREC, PUBREL or PUBCOMP (MQTT 5.0 §3.4.2.2). Returns the reason string and
+/// discards user properties.
 pub(super) fn reason_string<'a>(packet: &mut Reader<'a>) -> Result<Option<&'a str>, Fault> {
     let mut block = Block::from(packet)?;
     let mut found = None;

@@ -1,12 +1,12 @@
-//! Reads the data types of MQTT (5.0 §1.5) from a packet's bytes, and refuses what they may not hold. [pure]
+//! Reads and validates the MQTT data types (5.0 §1.5) in a packet. [pure]
 //!
-//! Nothing is allocated before the bytes that fill it have been seen.
+//! Nothing is allocated until the bytes that fill it have arrived.
 
 use super::PacketId;
 use super::error::{Fault, fault, forbidden, malformed};
 use super::{QoS, Reason};
 
-/// A packet, or a part of one, from its first unread byte on.
+/// A cursor over the unread bytes of a packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a> {
     rest: &'a [u8],
@@ -21,20 +21,20 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
-    /// What has not been read.
+    /// Returns the bytes that have not been read yet.
     pub(super) fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// Refuses bytes behind the last field.
+    /// Fails if any bytes remain after the last field.
     pub(super) fn end(&self) -> Result<(), Fault> {
-        if self.rest.is_empty() { Ok(()) } else { Err(malformed("bytes behind the last field (MQTT 5.0 §2.1.4)")) }
+        if self.rest.is_empty() { Ok(()) } else { Err(malformed("trailing bytes after the last field (MQTT 5.0 §2.1.4)")) }
     }
 
     #[inline]
     pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], Fault> {
         const CUT: Fault =
-            malformed("a field reaches beyond the end of its packet or properties (MQTT 5.0 §2.1.4, §2.2.2.1)");
+            malformed("a field extends beyond the end of its packet or property block (MQTT 5.0 §2.1.4, §2.2.2.1)");
         let (taken, rest) = self.rest.split_at_checked(count).ok_or(CUT)?;
         self.rest = rest;
         Ok(taken)
@@ -61,12 +61,12 @@ impl<'a> Reader<'a> {
         Ok(u32::from_be_bytes(self.array()?))
     }
 
-    /// A byte that may only be 0 or 1.
+    /// Reads a boolean byte, which must be 0 or 1.
     pub(super) fn flag(&mut self) -> Result<bool, Fault> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(forbidden("a property that is 0 or 1 has another value (MQTT 5.0 §3.1.2.11, §3.3.2.3.2)")),
+            _ => Err(forbidden("a boolean property is neither 0 nor 1 (MQTT 5.0 §3.1.2.11, §3.3.2.3.2)")),
         }
     }
 
@@ -75,7 +75,7 @@ impl<'a> Reader<'a> {
         PacketId::new(self.u16()?).ok_or(forbidden("packet identifier 0 (MQTT 5.0 §2.2.1, 3.1.1 §2.3.1)"))
     }
 
-    /// Variable byte integer (MQTT 5.0 §1.5.5), in as few bytes as it takes.
+    /// Reads a variable byte integer (MQTT 5.0 §1.5.5), which must use the shortest encoding.
     #[inline]
     pub(super) fn variable(&mut self) -> Result<u32, Fault> {
         let mut value = 0;
@@ -89,14 +89,14 @@ impl<'a> Reader<'a> {
         Err(ENDLESS)
     }
 
-    /// Binary data (MQTT 5.0 §1.5.6).
+    /// Reads length-prefixed binary data (MQTT 5.0 §1.5.6).
     #[inline]
     pub(super) fn binary(&mut self) -> Result<&'a [u8], Fault> {
         let length = self.u16()?;
         self.take(length.into())
     }
 
-    /// UTF-8 string (MQTT 5.0 §1.5.4): no surrogates, which Rust's UTF-8 does not have either, and no U+0000.
+    /// Reads a UTF-8 string, which must not contain surrogates or U+0000 (MQTT 5.0 §1.5.4).
     #[inline]
     pub(super) fn string(&mut self) -> Result<&'a str, Fault> {
         let text = std::str::from_utf8(self.binary()?)
@@ -107,11 +107,12 @@ impl<'a> Reader<'a> {
         Ok(text)
     }
 
-    /// A topic name; whether it may be empty is the caller's to say (MQTT 5.0 §4.7.1, §4.7.3).
+    /// Reads a topic name, which must not contain wildcards. The caller decides whether it may be empty (MQTT 5.0
+    /// §4.7.1, §4.7.3).
     #[inline]
     pub(super) fn topic_name(&mut self) -> Result<&'a str, Fault> {
         let name = self.string()?;
-        // No early exit: the compiler makes vector code of it.
+        // Without an early exit, the compiler can vectorize this loop.
         if name.bytes().fold(false, |found, b| found | (b == b'+') | (b == b'#')) {
             return Err(fault(
                 Reason::TOPIC_NAME_INVALID,
@@ -121,7 +122,7 @@ impl<'a> Reader<'a> {
         Ok(name)
     }
 
-    /// A topic filter, of which only the form of a string is checked.
+    /// Reads a non-empty topic filter without checking its syntax.
     pub(super) fn filter(&mut self) -> Result<&'a str, Fault> {
         let filter = self.string()?;
         if filter.is_empty() {
@@ -132,12 +133,13 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Only MQTT 5.0 forbids it: 3.1.1 §2.2.3 does not, so a 3.1.1 client that pads its lengths is not refused.
-pub(super) const OVERLONG: Fault = malformed("a length takes more bytes than it needs (MQTT 5.0 §1.5.5)");
-pub(super) const ENDLESS: Fault = malformed("a length goes on after its fourth byte (MQTT 5.0 §1.5.5, 3.1.1 §2.2.3)");
+/// The error for a padded length field. Only MQTT 5.0 forbids padding, so it is accepted from 3.1.1 clients (3.1.1
+/// §2.2.3).
+pub(super) const OVERLONG: Fault = malformed("a length is encoded in more bytes than necessary (MQTT 5.0 §1.5.5)");
+pub(super) const ENDLESS: Fault = malformed("a length is encoded in more than four bytes (MQTT 5.0 §1.5.5, 3.1.1 §2.2.3)");
 
 impl QoS {
-    /// From its two bits.
+    /// Decodes the two-bit wire value, returning `None` for the reserved value 3.
     pub(super) fn from_bits(bits: u8) -> Option<Self> {
         match bits {
             0 => Some(Self::AtMostOnce),
@@ -147,7 +149,6 @@ impl QoS {
         }
     }
 
-    /// Its two bits.
     pub(super) fn bits(self) -> u8 {
         match self {
             Self::AtMostOnce => 0,

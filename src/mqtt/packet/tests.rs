@@ -1,4 +1,4 @@
-//! The packet layer against the standards' rules, the mqtt-protocol-core crate and itself.
+//! Tests the packet codec against the MQTT specifications, the mqtt-protocol-core crate and round trips.
 
 mod allowed;
 mod any;
@@ -11,7 +11,7 @@ use bytes::BytesMut;
 
 use super::*;
 
-/// A decoder that has taken a CONNECT of this version.
+/// Returns a decoder that has already read a CONNECT of `version`.
 fn connected(version: Version) -> Decoder {
     connected_with(version, 1 << 20)
 }
@@ -26,7 +26,7 @@ fn connected_with(version: Version, max_packet: u32) -> Decoder {
     decoder
 }
 
-/// The one packet that these bytes are.
+/// Decodes `bytes` as exactly one packet.
 fn decode(version: Version, bytes: &[u8]) -> Result<Packet, PacketError> {
     let mut decoder =
         if bytes.first().is_some_and(|b| b >> 4 == 1) { Decoder::new(1 << 20) } else { connected(version) };
@@ -43,7 +43,7 @@ fn encoded(packet: &Packet, version: Version) -> Vec<u8> {
     bytes.to_vec()
 }
 
-/// A packet: first byte, remaining length, body.
+/// Builds a packet from its first byte and body, adding the remaining length.
 fn packet(first: u8, body: &[u8]) -> Vec<u8> {
     let mut packet = vec![first];
     let mut length = body.len();

@@ -1,4 +1,4 @@
-//! Bytes to records; whatever the bytes are. What is allocated is bounded by their number. [pure]
+//! Decodes broker records from untrusted bytes. Allocation is bounded by the input length. [pure]
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::packet::{FilterOptions, PacketId, Properties, QoS, RetainHandling};
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
-/// Reads one record, which must be all of `bytes`. Payloads are copied out of them.
+/// Decodes one record, which must span all of `bytes`. Payloads are copied.
 pub fn decode(bytes: &[u8]) -> Result<Record> {
     let mut r = Read(bytes, 0);
     r.1 = r.byte("version")?;
@@ -24,7 +24,7 @@ pub fn decode(bytes: &[u8]) -> Result<Record> {
     }
 }
 
-/// What is left, and the version that it is of.
+/// The unread bytes of a record, and its format version.
 struct Read<'a>(&'a [u8], u8);
 
 impl Read<'_> {
@@ -110,7 +110,7 @@ impl Read<'_> {
         Ok(u64::from_le_bytes(*id))
     }
 
-    /// Not known in version 1.
+    /// Reads a message digest. Format version 1 has none, which yields 0 (unknown).
     fn digest(&mut self) -> Result<u64> {
         if self.1 == 1 { Ok(0) } else { self.id() }
     }
@@ -132,7 +132,7 @@ impl Read<'_> {
         std::str::from_utf8(self.bytes()?).map_err(|_| DecodeError::Value("text (not UTF-8)"))
     }
 
-    /// The lowest bits; the others must not be set.
+    /// Reads `N` flags from the lowest bits of a byte. All other bits must be zero.
     fn flags<const N: usize>(&mut self, what: &'static str) -> Result<[bool; N]> {
         let byte = self.byte(what)?;
         if u32::from(byte) >> N != 0 {
@@ -145,7 +145,7 @@ impl Read<'_> {
         is_there.then(|| read(self)).transpose()
     }
 
-    /// Grows with what is read, so that a count that lies allocates nothing.
+    /// Reads a counted list. The vector grows as items are read, so a corrupt count cannot cause a large allocation.
     fn list<T>(&mut self, read: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let count = self.number()?;
         if usize::try_from(count).map_or(true, |n| n > self.0.len()) {
@@ -198,7 +198,7 @@ impl Read<'_> {
         Ok(Properties {
             payload_is_utf8: has_format.then_some(is_utf8),
             message_expiry_s: self.optional(has_expiry, Self::number32)?,
-            topic_alias: self.optional(has_alias, Self::packet_id)?, // the same: 1 to 65,535
+            topic_alias: self.optional(has_alias, Self::packet_id)?, // same range as a packet ID: 1 to 65,535
             response_topic: self.optional(has_response, |r| Ok(r.text()?.into()))?,
             correlation_data: self.optional(has_correlation, |r| Ok(Bytes::copy_from_slice(r.bytes()?)))?,
             content_type: self.optional(has_type, |r| Ok(r.text()?.to_owned()))?,
@@ -211,7 +211,7 @@ impl Read<'_> {
         let session = self.id()?;
         let qos = Self::qos(self.byte("QoS")?)?;
         let [retain, received, has_packet_id, sent, is_shared, has_id] = self.flags("flags of the delivery")?;
-        // Nobody knows of those of older versions.
+        // Before version 3 the flag was not recorded, so assume that a QoS 2 message was sent.
         let sent = sent || self.1 < 3 && qos == QoS::ExactlyOnce;
         let packet_id = self.optional(has_packet_id, Self::packet_id)?;
         let subscription_ids = self.list(Self::number32)?;

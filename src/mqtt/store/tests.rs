@@ -1,4 +1,4 @@
-//! Every record reads back, and no bytes do harm.
+//! Tests that every record round-trips and that arbitrary bytes are decoded safely.
 
 use std::sync::Arc;
 
@@ -189,7 +189,7 @@ fn records_of_version_1_stay_readable() {
     }
 }
 
-/// As version 2 wrote them: the same, but for the digests.
+/// Version 2 records differ from version 1 only in the digests.
 #[test]
 fn records_of_version_2_stay_readable() {
     for (record, hex) in golden_2() {
@@ -197,7 +197,7 @@ fn records_of_version_2_stay_readable() {
     }
 }
 
-/// As version 3 writes them: the same, but for what was sent and what is shared.
+/// Version 3 records differ from version 2 only in the state of sent and shared messages.
 #[test]
 fn records_of_version_3_stay_readable() {
     let session = 0x1122_3344_5566_7788;
@@ -225,7 +225,7 @@ fn records_of_version_3_stay_readable() {
     }
 }
 
-/// As version 4 writes the one record that version 3 cannot say.
+/// Version 4 adds one record that version 3 cannot represent.
 #[test]
 fn records_of_version_4_stay_readable() {
     let mut all = golden().into_iter().map(|(record, _)| record);
@@ -240,7 +240,7 @@ fn records_of_version_4_stay_readable() {
     assert_eq!(encode(&record), bytes);
 }
 
-/// Version 5 knows who published a message.
+/// Version 5 records the publisher of a message.
 #[test]
 fn records_of_version_5_stay_readable() {
     let message = Arc::new(Message {

@@ -1,10 +1,10 @@
-//! Records to bytes. [pure]
+//! Encodes broker records for the journal. [pure]
 
 use super::{VERSION, VERSION_TWICE, VERSION_USUAL, kind};
 use crate::broker::record::{Intent, Message, Record, SessionState, Waiting};
 use crate::packet::{FilterOptions, PacketId, Properties, QoS, RetainHandling};
 
-/// The bytes of a record.
+/// Encodes a record in the oldest format version, from 3 on, that can represent it.
 pub fn encode(record: &Record) -> Vec<u8> {
     let mut w = Write(vec![version_of(record), kind_of(record)]);
     match record {
@@ -129,7 +129,7 @@ impl Write {
         self.number(n as u64);
     }
 
-    /// A session's, or a digest.
+    /// Writes a session ID or a digest as eight little-endian bytes.
     fn id(&mut self, id: u64) {
         self.0.extend_from_slice(&id.to_le_bytes());
     }
@@ -143,7 +143,7 @@ impl Write {
         self.0.extend_from_slice(bytes);
     }
 
-    /// At most eight, the first in the lowest bit.
+    /// Packs up to eight flags into one byte, starting at the lowest bit.
     fn flags(&mut self, flags: &[bool]) {
         self.0.push(flags.iter().rev().fold(0, |byte, flag| byte << 1 | u8::from(*flag)));
     }

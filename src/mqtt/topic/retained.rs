@@ -1,28 +1,28 @@
-//! Retained messages by topic name, and those that a filter matches. [pure]
+//! An index of retained messages by topic name, with a resumable search by topic filter. [pure]
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use super::Filter;
 
-/// Stands for the slash in keys.
+/// The level separator in keys, which replaces the slash.
 const LEVEL: &str = "\0";
 
-/// After a topic: before this stands all that is below it, and nothing else.
+/// A suffix that makes a key sort right after a topic and all of its subtopics.
 const AFTER: &str = "\u{1}";
 
-/// The first that no longer begins with `$`.
+/// The smallest key that sorts after all `$` topics.
 const AFTER_HIDDEN: &str = "%";
 
 const WILDCARDS: [&str; 2] = ["+", "#"];
 
-/// So many topics are looked at before the tree is searched for a topic further on: a search costs as much.
+/// Number of topics to step over before seeking in the tree instead. A seek costs about as much as this many steps.
 const NEAR: usize = 8;
 
-/// One value per topic name.
+/// An ordered map from topic names to retained values.
 ///
-/// The keys are topic names with U+0000, which no name contains [MQTT-4.7.3-2], in place of each slash. Nothing sorts
-/// before it, so `a` and all below it stand together; as written, `a!` would stand between `a` and `a/b`.
+/// Keys have U+0000, which no name contains [MQTT-4.7.3-2], in place of each slash. It sorts before all other
+/// characters, so `a` and its subtopics are adjacent. With slashes, `a!` would sort between `a` and `a/b`.
 #[derive(Debug)]
 pub struct Retained<V> {
     by_levels: BTreeMap<Box<str>, (V, usize)>,
@@ -30,34 +30,30 @@ pub struct Retained<V> {
 }
 
 impl<V> Retained<V> {
-    /// None yet.
     pub fn new() -> Self {
         Self { by_levels: BTreeMap::new(), bytes: 0 }
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.by_levels.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.by_levels.is_empty()
     }
 
-    /// The sum of what the values' owner said they take.
+    /// Returns the sum of the sizes passed to [`Self::set`] for the current values.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Puts a value in, `bytes` large, and returns the one that was there.
+    /// Inserts a value with a size of `bytes`, and returns the previous value.
     pub fn set(&mut self, topic: &str, value: V, bytes: usize) -> Option<V> {
         let old = self.by_levels.insert(levels(topic).into(), (value, bytes));
         self.bytes += bytes;
         self.taken(old)
     }
 
-    /// Takes a value out.
     pub fn remove(&mut self, topic: &str) -> Option<V> {
         let old = self.by_levels.remove(levels(topic).as_str());
         self.taken(old)
@@ -70,23 +66,24 @@ impl<V> Retained<V> {
         })
     }
 
-    /// The value of a topic, and its bytes.
+    /// Returns the value of a topic and its size in bytes.
     pub fn get(&self, topic: &str) -> Option<(&V, usize)> {
         self.by_levels.get(levels(topic).as_str()).map(|(value, bytes)| (value, *bytes))
     }
 
-    /// All values of topics after this one, in order; from the first without one. What was there at the first call and
-    /// stays is seen once, whatever else changes between the calls.
+    /// Iterates in order over the values after `topic`, or over all values for `None`. An entry that stays in the map
+    /// is seen exactly once across resumed calls.
     pub fn after(&self, topic: Option<&str>) -> impl Iterator<Item = &V> {
         let topic = topic.map(levels);
         let from = topic.as_deref().map_or(Unbounded, Excluded);
         self.by_levels.range::<str, _>((from, Unbounded)).map(|(_, (value, _))| value)
     }
 
-    /// The next value whose topic the filter matches, in order, and moves the cursor on to it. Passes over what cannot match:
-    /// devices that the filter does not name, the other topics of those that it does. `steps`: so many topics are looked at,
-    /// and those that were are taken off; none found although some are left: there are no more. What is there at the first
-    /// call and stays is found once, whatever else changes between the calls.
+    /// Returns the next value whose topic matches `filter`, and advances the cursor to it.
+    ///
+    /// Ranges that cannot match are skipped. Each topic examined uses up one of `steps`, and `None` with steps left
+    /// means that the search is finished. An entry that stays in the map is found exactly once, whatever else changes
+    /// between calls.
     pub fn next<'a>(&'a self, filter: Filter<'_>, cursor: &mut Cursor, steps: &mut usize) -> Option<&'a V> {
         let pattern: Vec<&str> = filter.pattern().split('/').collect();
         let fixed = pattern.iter().take_while(|level| !WILDCARDS.contains(level)).count();
@@ -121,7 +118,7 @@ impl<V> Retained<V> {
             }
             next = range.next();
         }
-        // Also at the end: without a step left nobody has looked whether it is the end.
+        // Save the position even at the end: with no steps left, the caller cannot tell that the search is finished.
         if let Some(last) = last {
             cursor.0 = Some(last.clone());
         }
@@ -129,23 +126,23 @@ impl<V> Retained<V> {
     }
 }
 
-/// How far a search has come. Begins with its default.
+/// The position of a search through the retained topics. The default value is the start.
 #[derive(Clone, Debug, Default)]
 pub struct Cursor(Option<Box<str>>);
 
 impl Cursor {
-    /// Whether a topic is behind it: found, or no match.
+    /// Returns `true` if the search has already reached or passed `topic`.
     pub fn has_passed(&self, topic: &str) -> bool {
         self.0.as_deref().is_some_and(|last| levels(topic).as_str() <= last)
     }
 }
 
-/// What a topic says about where the next one may be that matches.
+/// The result of comparing a topic with the filter, which tells where the search continues.
 enum Step {
     Match,
-    /// It ends before the pattern does; what matches may be below it.
+    /// The topic has fewer levels than the filter, so its subtopics may match.
     Shorter,
-    /// Not before `bound`.
+    /// No topic before `bound` can match.
     Seek,
 }
 
@@ -163,7 +160,7 @@ fn step(pattern: &[&str], topic: &str, bound: &mut String) -> Step {
         let Some(name) = names.next() else { return Step::Shorter };
         let fits = level == "+" || level == name;
         if !fits && level < name {
-            // All that is below the levels so far and could match has gone by.
+            // No further topic under this prefix can match.
             bound.push_str(AFTER);
             return Step::Seek;
         }

@@ -1,17 +1,17 @@
-//! The tree of subscriptions: who gets a message, by its topic. [pure]
+//! The subscription tree, which finds the subscribers of a topic. [pure]
 //!
-//! One node per level of a filter. To match a topic, only nodes are visited whose path matches the topic's
-//! beginning, each once, without allocating; the tree is no deeper than `TOPIC_LEVELS_MAX`.
+//! The tree has one node per filter level, and is no deeper than `TOPIC_LEVELS_MAX`. Matching allocates nothing, and
+//! visits only nodes whose path matches a prefix of the topic, each at most once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::Filter;
 
-/// Most names in a list; more are in a map.
+/// Maximum number of child nodes kept in a list before switching to a hash map.
 const FEW_MAX: usize = 8;
 
-/// The subscriptions of all clients. `K` names the subscriber, `V` are the options of one subscription.
+/// The subscriptions of all clients. `K` identifies a subscriber, and `V` holds the options of one subscription.
 #[derive(Debug)]
 pub struct Subscriptions<K, V> {
     root: Node<K, V>,
@@ -19,28 +19,29 @@ pub struct Subscriptions<K, V> {
     shared: usize,
 }
 
-/// Those whose filter matches; in a fixed order, so that a run can be repeated.
+/// A set of subscribers whose filter matches a topic. The order is deterministic, so that runs are reproducible.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Match<'a, K, V> {
-    /// Subscribers with the same filter: each gets the message. One with several filters that match appears several times.
+    /// Subscribers of one filter, each of which gets the message. A subscriber with several matching filters appears
+    /// once per filter.
     Each(&'a [(K, V)]),
     /// A shared subscription (MQTT 5.0 §4.8.2): one of its members gets the message. Never empty.
     OneOf {
-        /// The whole filter, which names the group: the same name with another pattern is another group.
+        /// The full filter, which identifies the group. The same share name with another pattern is a different group.
         filter: &'a Arc<str>,
-        /// Who shares it, in the order of `K`.
+        /// The members of the group, sorted by key.
         members: &'a [(K, V)],
     },
 }
 
-/// What begins with the same levels.
+/// A tree node, which holds all filters that start with the same levels.
 #[derive(Debug)]
 struct Node<K, V> {
     here: Option<Box<Slot<K, V>>>,
     below: Option<Box<Below<K, V>>>,
 }
 
-/// Filters that go on below a node. Most nodes are leaves and have none.
+/// The children of a node. They are boxed separately, because most nodes are leaves.
 #[derive(Debug)]
 struct Below<K, V> {
     named: Named<K, V>,
@@ -48,24 +49,25 @@ struct Below<K, V> {
     hash: Option<Box<Slot<K, V>>>,
 }
 
-/// The nodes below a level, by name. Most levels have few: a list takes a third of a map's memory, and is searched as fast.
+/// The child nodes for literal level names. Most nodes have few, and a list is then as fast as a map in a third of the
+/// memory.
 #[derive(Debug)]
 enum Named<K, V> {
     Few(Vec<(Box<str>, Node<K, V>)>),
-    /// Names come from clients: the standard's keyed hash resists those that are made to collide.
-    #[allow(clippy::box_collection)] // most levels are lists, which a map inside would make twice as large
+    /// Uses the standard keyed hasher, because clients choose the names and could provoke collisions.
+    #[allow(clippy::box_collection)] // an inline map would double the size of the common list variant
     Many(Box<HashMap<Box<str>, Node<K, V>>>),
 }
 
-/// Subscriptions with the same pattern.
+/// All subscriptions with the same pattern, both individual and shared.
 #[derive(Debug)]
 struct Slot<K, V> {
     each: Members<K, V>,
-    /// Sorted by name.
+    /// Shared subscription groups, sorted by share name.
     groups: Vec<Group<K, V>>,
 }
 
-/// Those who share a subscription.
+/// The members of one shared subscription.
 #[derive(Debug)]
 pub struct Group<K, V> {
     name: Box<str>,
@@ -74,43 +76,41 @@ pub struct Group<K, V> {
 }
 
 impl<K, V> Group<K, V> {
-    /// The whole filter.
+    /// Returns the full filter, including the `$share/` prefix.
     pub fn filter(&self) -> &Arc<str> {
         &self.filter
     }
 
-    /// In the order of `K`. Never empty.
+    /// Returns the members sorted by key. Never empty.
     pub fn members(&self) -> &[(K, V)] {
         &self.members.0
     }
 }
 
-/// Sorted by key: small, and a message to ten thousand walks along memory.
+/// Subscribers sorted by key. A vector is compact and makes fan-out to thousands cache-friendly.
 #[derive(Debug)]
 struct Members<K, V>(Vec<(K, V)>);
 
 impl<K: Copy + Ord, V> Subscriptions<K, V> {
-    /// None yet.
     pub fn new() -> Self {
         Self { root: Node::empty(), all: 0, shared: 0 }
     }
 
-    /// How many there are, shared ones included.
+    /// Returns the number of subscriptions, including shared ones.
     pub fn len(&self) -> usize {
         self.all
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.all == 0
     }
 
-    /// How many of them are shared.
+    /// Returns the number of shared subscriptions.
     pub fn shared_len(&self) -> usize {
         self.shared
     }
 
-    /// Adds one; the same filter again replaces the options and returns the old ones [MQTT-3.8.4-3].
+    /// Adds a subscription. If it already exists, replaces its options and returns the old ones [MQTT-3.8.4-3].
     pub fn insert(&mut self, filter: Filter<'_>, key: K, value: V) -> Option<V> {
         let old = self.root.slot(filter.pattern()).members(filter).insert(key, value);
         if old.is_none() {
@@ -120,7 +120,6 @@ impl<K: Copy + Ord, V> Subscriptions<K, V> {
         old
     }
 
-    /// Takes one away.
     pub fn remove(&mut self, filter: Filter<'_>, key: K) -> Option<V> {
         let old = self.root.remove(Some(filter.pattern()), filter.group(), key)?;
         self.all -= 1;
@@ -128,25 +127,25 @@ impl<K: Copy + Ord, V> Subscriptions<K, V> {
         Some(old)
     }
 
-    /// Takes all of a subscriber away, who must know its filters: the tree is not searched.
+    /// Removes a subscriber's subscriptions. The caller supplies the filters, so that the tree need not be searched.
     pub fn remove_all<'a>(&mut self, filters: impl IntoIterator<Item = Filter<'a>>, key: K) {
         for filter in filters {
             self.remove(filter, key);
         }
     }
 
-    /// Those who share a subscription; `None`: nobody.
+    /// Returns the group of a shared subscription, or `None` if it has no members.
     pub fn group(&self, filter: Filter<'_>) -> Option<&Group<K, V>> {
         let (name, slot) = (filter.group()?, self.root.find(filter.pattern())?);
         let at = slot.groups.binary_search_by(|group| (*group.name).cmp(name)).ok()?;
         slot.groups.get(at)
     }
 
-    /// Visits all whose filter matches a topic name.
+    /// Calls `visit` for each set of subscribers whose filter matches `topic`.
     pub fn matches<'a>(&'a self, topic: &str, mut visit: impl FnMut(Match<'a, K, V>)) {
         let Some(below) = &self.root.below else { return };
         if topic.starts_with('$') {
-            // No wildcard in the first level matches it [MQTT-4.7.2-1].
+            // A wildcard in the first level never matches a `$` topic [MQTT-4.7.2-1].
             let (level, rest) = first(topic);
             if let Some(node) = below.named.get(level) {
                 node.matches(rest, &mut visit);
@@ -168,7 +167,7 @@ impl<K: Copy + Ord, V> Default for Subscriptions<K, V> {
     }
 }
 
-/// The first level, and what follows its slash.
+/// Splits a topic into its first level and the rest.
 fn first(topic: &str) -> (&str, Option<&str>) {
     match topic.split_once('/') {
         Some((level, rest)) => (level, Some(rest)),
@@ -185,7 +184,7 @@ impl<K: Copy + Ord, V> Node<K, V> {
         self.here.is_none() && self.below.is_none()
     }
 
-    /// The slot of a pattern, made if need be.
+    /// Returns the slot for a pattern, creating nodes as needed.
     fn slot(&mut self, pattern: &str) -> &mut Slot<K, V> {
         let mut node = self;
         for level in pattern.split('/') {
@@ -212,7 +211,7 @@ impl<K: Copy + Ord, V> Node<K, V> {
         node.here.as_deref()
     }
 
-    /// Removes below here, and on the way back every node that is empty now.
+    /// Removes a subscription from this subtree, and prunes nodes that become empty.
     fn remove(&mut self, rest: Option<&str>, group: Option<&str>, key: K) -> Option<V> {
         let Some(rest) = rest else { return Slot::remove(&mut self.here, group, key) };
         let below = self.below.as_mut()?;
@@ -242,12 +241,12 @@ impl<K: Copy + Ord, V> Node<K, V> {
         Some(old)
     }
 
-    /// `rest`: the levels of the topic that follow; none: it ends here.
+    /// Visits the matches in this subtree. `rest` holds the remaining topic levels, or `None` if the topic ends here.
     fn matches<'a>(&'a self, mut rest: Option<&str>, visit: &mut impl FnMut(Match<'a, K, V>)) {
         let mut node = self;
         loop {
             let below = node.below.as_deref();
-            // Also where the topic ends: a/# matches a.
+            // Checked even if the topic ends here, since `a/#` matches `a`.
             if let Some(slot) = below.and_then(|below| below.hash.as_deref()) {
                 slot.visit(visit);
             }
@@ -309,7 +308,7 @@ impl<K, V> Named<K, V> {
             Self::Few(list) => {
                 let at = list.iter().position(|(known, _)| **known == *name).unwrap_or_else(|| {
                     if list.len() == list.capacity() {
-                        // Most have one: a vector would start with room for four.
+                        // Most nodes have one child, but a vector would start with room for four.
                         list.reserve_exact(list.len().max(1));
                     }
                     list.push((name.into(), Node { here: None, below: None }));
@@ -421,7 +420,7 @@ mod tests {
     use super::*;
     use tidegate_common::event::topic::TOPIC_LEVELS_MAX;
 
-    /// As large as QoS, flags and a subscription identifier.
+    /// Stand-in with the size of a QoS, flags and a subscription identifier.
     type Options = (Option<u32>, u8, u8);
 
     fn filter(text: &str) -> Filter<'_> {
@@ -460,7 +459,7 @@ mod tests {
         assert_eq!(keys(&tree, "a/c"), [group("g", &[1])]);
     }
 
-    /// Threads have 2 MiB. Built for tests, where frames are largest, it runs in 64 KiB and not in 48.
+    /// Threads have 2 MiB of stack. In a test build, where frames are largest, this runs in 64 KiB but not in 48 KiB.
     #[test]
     fn the_deepest_filter_needs_little_stack() {
         let work = || {
@@ -510,7 +509,8 @@ mod tests {
                     list.capacity() * size_of::<(Box<str>, Self)>() + names
                 }
                 Named::Many(map) => {
-                    // A power of two, an eighth of it free; a control byte for each and 16 more.
+                    // The bucket count is a power of two, with an eighth kept free. Each bucket has a control byte,
+                    // plus 16 extra.
                     let buckets = (map.capacity() * 8 / 7).next_power_of_two();
                     let table = size_of_val(&**map) + buckets * (size_of::<(Box<str>, Self)>() + 1) + 16;
                     table + map.iter().map(|(name, node)| one(name, node)).sum::<usize>()

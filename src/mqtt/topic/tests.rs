@@ -1,4 +1,4 @@
-//! The trees against lists of filters and topics, with every filter tried on every topic.
+//! Compares the topic trees with plain lists, trying every filter on every topic.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ fn filter_text() -> impl Strategy<Value = String> {
 enum Step {
     Insert(String, Key, u32),
     Remove(String, Key),
-    /// Of the subscription at this place in the list, so that it is there.
+    /// Removes the subscription at this list index, which is known to exist.
     RemoveKnown(prop::sample::Index),
     RemoveAll(Key),
     Match(String),
@@ -62,7 +62,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// What the list says: members of each filter that matches, in order.
+/// Returns the expected members of each matching filter, in order.
 fn expected(list: &BTreeMap<(String, Key), u32>, topic: &str) -> Found {
     let mut found: BTreeMap<&str, Vec<(Key, u32)>> = BTreeMap::new();
     for ((text, key), value) in list {
@@ -150,7 +150,7 @@ proptest! {
             prop_assert_eq!(retained.remove(&topic), old.map(|bytes| (topic, bytes)));
         }
         prop_assert_eq!((retained.len(), retained.bytes()), (list.len(), list.values().sum()));
-        // In the order of their levels.
+        // Topics are ordered level by level.
         let mut all: Vec<&String> = list.keys().collect();
         all.sort_by(|a, b| a.split('/').cmp(b.split('/')));
         for pattern in patterns {
@@ -165,7 +165,7 @@ proptest! {
             let wanted: Vec<&String> = all.iter().copied().filter(|topic| matches(&pattern, topic)).collect();
             prop_assert_eq!(seen, wanted, "{}", pattern);
         }
-        // All of them in pieces, the first two of what follows each time.
+        // Pages through all topics, two at a time.
         let mut pieces: Vec<&String> = Vec::new();
         loop {
             let piece: Vec<_> = retained.after(pieces.last().map(|t| t.as_str())).take(2).map(|(topic, _)| topic).collect();

@@ -1,4 +1,5 @@
-//! What the role of a gateway's credential may do in Pulsar: send events and reports, read what is meant for it, and nothing else.
+//! Grants and revokes a gateway role's Pulsar permissions: producing events and reports, and consuming its own control
+//! topics and models.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +12,14 @@ use crate::admin_error::AdminError;
 use crate::names;
 use tidegate_config::CloudConfig;
 
-/// One permission: Pulsar's word for it, and of what.
+/// A Pulsar permission: one action on one topic or namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Right {
-    /// `produce` or `consume`.
+    /// The Pulsar action, either `produce` or `consume`.
     pub action: &'static str,
-    /// A topic as `namespace/topic`, or a `namespace` whole.
+    /// The resource, as `namespace/topic` or a whole `namespace`.
     pub of: String,
-    /// Below `/admin/v2`.
+    /// The resource's admin path, relative to `/admin/v2`.
     path: String,
 }
 
@@ -28,18 +29,17 @@ impl Right {
     }
 }
 
-/// A role's rights at one cluster.
+/// The result of granting or revoking a role's permissions at one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Access {
-    /// The cluster's name.
     pub cluster: String,
-    /// Those that were given or taken now; in a dry run, that would be.
+    /// Permissions that were granted or revoked, or would be in a dry run.
     pub changed: Vec<Right>,
-    /// Those that were as wished already. After [`revoke`]: that it still has, because they are of a whole namespace.
+    /// Permissions that the role already had. After [`revoke`], those that it keeps through a namespace-level grant.
     pub left: Vec<Right>,
 }
 
-/// What the gateway `node` needs.
+/// Returns the permissions that gateway `node` needs.
 fn rights(tenant: &str, lanes: &[String], node: &str) -> Vec<Right> {
     let topic = |action, topic: String| {
         let path = topic.replace("://", "/");
@@ -51,13 +51,13 @@ fn rights(tenant: &str, lanes: &[String], node: &str) -> Vec<Right> {
     all.push(topic("produce", names::reports_topic(tenant)));
     all.push(topic("consume", names::inbox_topic(tenant, node)));
     all.push(topic("consume", names::commands_topic(tenant, node)));
-    // Packs come and go, and each is a topic.
+    // Every model pack is a new topic, so the permission must cover the namespace.
     let path = format!("namespaces/{tenant}/{}", names::MODELS);
     all.push(Right { action: "consume", of: names::MODELS.to_owned(), path });
     all
 }
 
-/// Lets `role` do what the gateway `node` has to, at every cluster of `config`. What it may do besides stays.
+/// Grants `role` the permissions that gateway `node` needs at every cluster. Its other permissions are kept.
 pub fn grant(config: &CloudConfig, node: &str, role: &str, dry_run: bool) -> Result<Vec<Access>, ProvisionError> {
     at_each(config, node, |admin, rights| {
         let (mut changed, mut left) = (Vec::new(), Vec::new());
@@ -67,7 +67,7 @@ pub fn grant(config: &CloudConfig, node: &str, role: &str, dry_run: bool) -> Res
                 left.push(right);
                 continue;
             }
-            // What is sent replaces what was there.
+            // The request replaces the role's actions, so include the existing ones.
             actions.push(right.action.to_owned());
             if !dry_run {
                 permit(admin, &right, role, &actions)?;
@@ -82,7 +82,7 @@ fn permit(admin: &Admin, right: &Right, role: &str, actions: &[String]) -> Resul
     let path = format!("{}/permissions/{}", right.path, encode(role));
     let permission = Change { verb: Verb::Post, path, body: Some(json!(actions)) };
     let done = match admin.change(&permission) {
-        // The topic must be there, and this gateway may never have come.
+        // Pulsar requires the topic to exist, and this gateway may never have connected.
         Err(AdminError::Refused { status: 404, .. }) if right.is_topic() => {
             admin.change(&Change { verb: Verb::Put, path: right.path.clone(), body: None })?;
             admin.change(&permission)
@@ -92,8 +92,9 @@ fn permit(admin: &Admin, right: &Right, role: &str, actions: &[String]) -> Resul
     done.map(|_| ())
 }
 
-/// Takes that away again, and everything else that `role` may do with the same topics. Whoever sends to them has to come again, so that it holds
-/// at once: other gateways do within a second.
+/// Revokes all of `role`'s permissions on the resources that [`grant`] covers.
+///
+/// The topics are then unloaded so that the change takes effect immediately. Other gateways reconnect within a second.
 pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<Access>, ProvisionError> {
     at_each(config, node, |admin, rights| {
         let (mut changed, mut left) = (Vec::new(), Vec::new());
@@ -102,7 +103,7 @@ pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<Access
                 continue;
             }
             match admin.delete(&format!("{}/permissions/{}", right.path, encode(role))) {
-                // "Permissions are not set at the topic level".
+                // Pulsar returns 412 for "Permissions are not set at the topic level".
                 Ok(()) | Err(AdminError::Refused { status: 412, .. }) => {}
                 Err(e) => return Err(e),
             }
@@ -113,7 +114,7 @@ pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<Access
         }
         for right in changed.iter().filter(|right| right.is_topic()) {
             match admin.change(&Change { verb: Verb::Put, path: format!("{}/unload", right.path), body: None }) {
-                // Nobody has ever used it.
+                // A 404 means that the topic has never been used.
                 Ok(_) | Err(AdminError::Refused { status: 404, .. }) => {}
                 Err(e) => return Err(e),
             }
@@ -136,7 +137,7 @@ fn at_each(
     clusters.iter().zip(connect(&clusters, &config.pulsar)?).map(access).collect()
 }
 
-/// What `role` may do with it, be it by the whole namespace.
+/// Returns the actions that `role` has on the resource, including those inherited from the namespace.
 fn actions(admin: &Admin, right: &Right, role: &str) -> Result<Vec<String>, AdminError> {
     let path = format!("{}/permissions", right.path);
     let mut all: BTreeMap<String, Vec<String>> = admin.get(&path)?.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Look, plan, do, and look again, until a fresh look finds nothing left to do.
+//! Runs provisioning: observes the clusters, plans and applies changes, and repeats until nothing is left to do.
 
 use std::time::{Duration, Instant};
 
@@ -11,74 +11,68 @@ use crate::admin_error::{AdminError, Class};
 use crate::credentials::Credentials;
 use tidegate_config::{CloudConfig, cloud};
 
-/// Time for Pulsar to show what it accepted: brokers of a cluster tell each other of changes within a second, and
-/// replicators of busy topics appear within a few.
+/// How long to wait for accepted changes to become visible. Brokers propagate them within a second, and replicators of
+/// busy topics appear within a few.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
-/// Between two rounds of looking and doing.
+/// Pause between two rounds of observing and applying.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
-/// Tries of one step that failed for a reason that may pass (a topic being loaded, a broker that has just started).
+/// Maximum attempts for a step with a transient error, such as a topic being loaded or a broker that just started.
 const TRIES_MAX: u32 = 5;
-/// Before the second try; doubled for each further one.
+/// Pause before the first retry of a step, doubled for each further one.
 const TRY_PAUSE: Duration = Duration::from_millis(250);
-/// Between two tries to reach a cluster, while `wait` lasts.
+/// Pause between attempts to reach a cluster, until `wait` has elapsed.
 const REACH_PAUSE: Duration = Duration::from_millis(500);
 
-/// Hears what happens.
+/// Callbacks that report the progress of provisioning.
 pub trait Progress {
-    /// The difference, before anything is changed.
+    /// Called with the plan before anything is changed.
     fn planned(&mut self, clusters: &[ClusterAt], plan: &Plan);
-    /// A step begins: the n-th (from 1) of so many.
+    /// Called when step `n` of `of` starts, counting from 1.
     fn begins(&mut self, n: usize, of: usize, cluster: &str, step: &Step);
-    /// It is done.
+    /// Called when the current step has finished.
     fn done(&mut self, took: Duration);
-    /// A cluster could not be reached; another try follows.
+    /// Called when a cluster could not be reached and will be retried.
     fn waits(&mut self, cluster: &str, error: &AdminError);
 }
 
-/// How it went.
+/// The numbers of steps and warnings of a provisioning run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Steps done; in a dry run, steps planned.
+    /// Number of steps applied, or planned in a dry run.
     pub steps: usize,
-    /// Warnings given.
     pub warnings: usize,
 }
 
-/// Why provisioning did not come to its end.
 #[derive(Debug, thiserror::Error)]
 pub enum ProvisionError {
-    /// The configuration does not say what is wanted.
+    /// The configuration is incomplete or inconsistent.
     #[error(transparent)]
     Desired(#[from] DesiredError),
-    /// A cluster could not be looked at.
-    #[error("cluster {cluster}: {error}")]
+    #[error("cannot access cluster {cluster}: {error}")]
     Look {
-        /// Which.
         cluster: String,
-        /// Why.
         error: Box<AdminError>,
     },
-    /// Something stands in the way; nothing was changed.
+    /// The clusters' current state conflicts with the configuration. Nothing was changed.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
     Conflicts(Vec<Conflict>),
-    /// A step failed; those before it are done and stay.
+    /// A step failed. Earlier steps remain applied.
     #[error(
-        "cluster {cluster}: could not {sentence}: {error}\n{done} steps were done and stay; run it again after the cause is gone"
+        "cluster {cluster}: could not {sentence}: {error}
+{done} steps were already applied; fix the cause and run the command again"
     )]
     Step {
-        /// Where.
         cluster: String,
-        /// What it was to do.
+        /// Human-readable description of the failed step.
         sentence: String,
-        /// Why it did not.
         error: Box<AdminError>,
-        /// Steps done before.
+        /// Number of steps applied before the failure.
         done: usize,
     },
-    /// Everything was accepted, and still is not there.
+    /// Pulsar accepted every step, but the changes did not become visible in time.
     #[error(
-        "Pulsar answered every step with \"done\" or \"is there\", and still, after {} s: {}; run it again, and if it stays \
-         so, the brokers' logs have the cause",
+        "Pulsar accepted every step, but changes are still missing after {} s: {}; run the command again, and check \
+         the brokers' logs if this persists",
         SETTLE_MAX.as_secs(),
         .0.join("; ")
     )]
@@ -86,7 +80,6 @@ pub enum ProvisionError {
 }
 
 impl ProvisionError {
-    /// What to do about it.
     pub fn class(&self) -> Class {
         match self {
             Self::Desired(_) | Self::Conflicts(_) => Class::Refuse,
@@ -96,8 +89,10 @@ impl ProvisionError {
     }
 }
 
-/// Brings every cluster of `config` to what Tidegate needs; with `dry_run` only plans.
-/// A cluster that cannot be reached, or has just started, is tried again for `wait`. `grow`: topics that exist may get more partitions.
+/// Brings every cluster in `config` to the state that Tidegate needs, or only plans the steps if `dry_run` is set.
+///
+/// A cluster that is unreachable or still starting is retried for up to `wait`. With `grow`, existing topics may get
+/// more partitions.
 pub fn provision(
     config: &CloudConfig,
     dry_run: bool,
@@ -140,7 +135,7 @@ pub fn provision(
     Ok(summary)
 }
 
-/// The admin interfaces of `clusters`, in their order.
+/// Creates an admin client for each of `clusters`, in the same order.
 pub(super) fn connect(clusters: &[ClusterAt], pulsar: &cloud::Pulsar) -> Result<Vec<Admin>, ProvisionError> {
     let credentials = Credentials::from(pulsar);
     let connect = |at: &ClusterAt| {
@@ -169,7 +164,7 @@ impl<'a> Clusters<'a> {
         Ok(Self { desired, admins: connect(&desired.clusters, pulsar)? })
     }
 
-    /// Looks at all clusters before anything is changed at any.
+    /// Reads the current state of all clusters, before any of them is changed.
     fn look(&self, wait: Duration, progress: &mut dyn Progress) -> Result<Vec<Observed>, ProvisionError> {
         let begun = Instant::now();
         let mut all = Vec::with_capacity(self.admins.len());
@@ -207,7 +202,8 @@ impl<'a> Clusters<'a> {
     }
 }
 
-/// Sends one step. That it may be there already is no error: the next look says whether it is as wished.
+/// Sends one step, retrying transient errors. "Already exists" counts as success, since the next round checks the
+/// settings.
 fn change(admin: &Admin, step: &Step) -> Result<(), AdminError> {
     let mut pause = TRY_PAUSE;
     for _ in 1..TRIES_MAX {

@@ -1,32 +1,34 @@
-//! Settings of a broker that no policy of a namespace can mend: read, judged, never changed. [pure]
+//! Checks broker settings that can lose or duplicate events and that no namespace policy overrides. They are never
+//! changed. [pure]
 
 use serde_json::{Map, Value};
 
-/// Pulsar's default (360 minutes), and what it costs: a gateway away for longer is forgotten, and what it repeats then is
-/// stored twice.
+/// Producer inactivity timeout at or below which to warn (Pulsar's default). After that time offline, a gateway's
+/// resent events are stored twice.
 const INACTIVITY_MINUTES_LOW: i64 = 360;
-/// Pulsar's default: more gateways than this per topic, and the broker forgets some while they are at work.
+/// Producer limit per topic at or below which to warn (Pulsar's default). With more gateways, deduplication forgets
+/// active ones.
 const PRODUCERS_LOW: i64 = 10_000;
 
-/// What matters here of a broker's settings; `None`: it does not say.
+/// The broker settings that affect delivery guarantees. `None` means that the broker did not report the setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Broker {
-    /// The name of its cluster.
     pub cluster: Option<String>,
-    /// How long it remembers a producer that is away, in minutes.
+    /// How long deduplication remembers a disconnected producer, in minutes.
     pub inactivity_minutes: Option<i64>,
-    /// How many producers it remembers per topic.
+    /// Maximum number of producers that deduplication tracks per topic.
     pub producers_max: Option<i64>,
-    /// Seconds after which it drops what nobody has acknowledged.
+    /// Seconds after which the broker drops unacknowledged messages.
     pub ttl_seconds: Option<i64>,
-    /// Minutes after which it deletes a subscription that nobody uses.
+    /// Minutes after which the broker deletes an unused subscription.
     pub subscription_minutes: Option<i64>,
-    /// It drops the oldest of a backlog over its limit.
+    /// Whether the broker drops the oldest messages when a backlog exceeds its quota.
     pub evicts_backlog: bool,
 }
 
 impl Broker {
-    /// Picks them from `GET brokers/configuration/runtime`, where every value is a string.
+    /// Extracts the settings from the response to `GET brokers/configuration/runtime`, in which every value is a
+    /// string.
     pub fn read(settings: &Map<String, Value>) -> Self {
         let text = |key: &str| settings.get(key).and_then(Value::as_str);
         let number = |key: &str| text(key).and_then(|t| t.parse::<f64>().ok()).map(|n| n as i64);
@@ -42,13 +44,14 @@ impl Broker {
         }
     }
 
-    /// One sentence for each setting that can cost events, with the way out.
+    /// Returns a warning with a remedy for each setting that can lose or duplicate events.
     pub fn warnings(&self) -> Vec<String> {
         let mut all = Vec::new();
         if let Some(minutes) = self.inactivity_minutes.filter(|&n| n <= INACTIVITY_MINUTES_LOW) {
             all.push(format!(
-                "the broker forgets a gateway that is away for {minutes} minutes, and stores what it repeats then twice: \
-                 set brokerDeduplicationProducerInactivityTimeoutMinutes=43200 (30 days) in broker.conf"
+                "the broker forgets a gateway that is offline for {minutes} minutes, and then stores its resent \
+                 events twice: set brokerDeduplicationProducerInactivityTimeoutMinutes=43200 (30 days) in \
+                 broker.conf"
             ));
         }
         if let Some(producers) = self.producers_max.filter(|&n| n <= PRODUCERS_LOW) {
@@ -59,13 +62,13 @@ impl Broker {
         }
         if let Some(seconds) = self.ttl_seconds.filter(|&n| n > 0) {
             all.push(format!(
-                "the broker drops events that nobody has consumed after {seconds} s: set ttlDurationDefaultInSeconds=0"
+                "the broker drops unconsumed events after {seconds} s: set ttlDurationDefaultInSeconds=0"
             ));
         }
         if let Some(minutes) = self.subscription_minutes.filter(|&n| n > 0) {
             all.push(format!(
-                "the broker deletes the cloud's subscription, and what it has not consumed, when no cloud process runs \
-                 for {minutes} minutes: set subscriptionExpirationTimeMinutes=0"
+                "the broker deletes the cloud's subscription and its backlog if no cloud process runs for {minutes} \
+                 minutes: set subscriptionExpirationTimeMinutes=0"
             ));
         }
         if self.evicts_backlog {

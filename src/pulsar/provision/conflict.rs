@@ -1,89 +1,73 @@
-//! What no step can mend: found before anything is changed, all of it at once. [pure]
+//! Finds all conflicts that provisioning cannot resolve, before anything is changed. [pure]
 
 use super::desired::Desired;
 use super::observe::Observed;
 use crate::names;
 
-/// What stands in the way; nothing is changed then.
+/// A mismatch between the configuration and a cluster that prevents provisioning.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
-    /// Another cluster is at the URL.
     #[error(
-        "{admin} is the cluster {found}, not {name:?}: correct the name in [pulsar] clusters or [[cluster]], or the URL"
+        "{admin} is the cluster {found}, not {name:?}; correct the name in [pulsar] clusters or [[cluster]], or the \
+         URL"
     )]
     OtherCluster {
-        /// The admin URL.
         admin: String,
-        /// The configured name.
+        /// The cluster name in the configuration.
         name: String,
-        /// What it calls itself, or the names it knows.
+        /// The name that the cluster reports, or else the cluster names that it knows.
         found: String,
     },
-    /// A cluster without an address.
-    #[error("cluster {at} does not know {name:?}: add a [[cluster]] for each cluster, with service and admin URL")]
+    #[error("cluster {at} does not know the cluster {name:?}; add a [[cluster]] for each cluster, with its service and \
+         admin URLs")]
     UnknownCluster {
-        /// The cluster that was asked.
         at: String,
-        /// The name it does not know.
         name: String,
     },
-    /// Partitions would have to go.
     #[error(
-        "lane {lane:?} has {there} partitions at {at} and {wanted} in the configuration: Pulsar cannot take partitions \
-         away. Set partitions = {there}, or use a lane of another name"
+        "lane {lane:?} has {there} partitions at {at} and {wanted} in the configuration, but Pulsar cannot remove \
+         partitions; set partitions = {there}, or use another lane name"
     )]
     Shrink {
-        /// The lane.
         lane: String,
-        /// The cluster.
         at: String,
-        /// Partitions there.
         there: u32,
-        /// Partitions configured.
         wanted: u32,
     },
-    /// More partitions for a topic that gateways may be sending to. A device's events move to another partition, whose
-    /// sequence ids may be ahead already: the broker then takes an event that was sent and not confirmed for a
-    /// duplicate, and it is lost.
+    /// The configuration adds partitions to a topic that gateways may be sending to.
+    ///
+    /// A device's events would move to another partition, whose sequence IDs may be further ahead. The broker would
+    /// then drop a resent, unconfirmed event as a duplicate.
     #[error(
-        "lane {lane:?} has {there} partitions at {at} and {wanted} in the configuration: growing them while a gateway has \
-         events under way can lose or double these. Stop or drain every gateway (no backlog in /v1/status), then run this \
-         with --grow-partitions; or set partitions = {there}"
+        "lane {lane:?} has {there} partitions at {at} and {wanted} in the configuration, and adding partitions can \
+         lose or duplicate events in flight; stop or drain every gateway (no backlog in /v1/status) and run this \
+         with --grow-partitions, or set partitions = {there}"
     )]
     Grow {
-        /// The lane.
         lane: String,
-        /// The cluster.
         at: String,
-        /// Partitions there.
         there: u32,
-        /// Partitions configured.
         wanted: u32,
     },
-    /// A lane's topic without partitions.
     #[error(
-        "the topic {topic} at {at} exists without partitions (it appeared when somebody used its name); Pulsar cannot add \
-         them. Consume what it holds and delete it, or use a lane of another name"
+        "the topic {topic} at {at} exists without partitions, probably auto-created, and Pulsar cannot add them; \
+         consume its messages and delete it, or use another lane name"
     )]
     NotPartitioned {
-        /// The topic.
         topic: String,
-        /// The cluster.
         at: String,
     },
-    /// A dead-letter topic with partitions.
     #[error(
-        "the topic {topic} at {at} has partitions, but dead letters need one without: delete it, or rename the lane"
+        "the topic {topic} at {at} has partitions, but a dead letter topic must have none; delete it, or rename the \
+         lane"
     )]
     Partitioned {
-        /// The topic.
         topic: String,
-        /// The cluster.
         at: String,
     },
 }
 
-/// Everything that stands in the way.
+/// Returns all conflicts between the desired state and the observed clusters.
 pub(super) fn conflicts(desired: &Desired, seen: &[Observed]) -> Vec<Conflict> {
     let mut all = Vec::new();
     for (here, seen) in desired.clusters.iter().zip(seen) {

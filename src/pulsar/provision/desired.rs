@@ -1,128 +1,115 @@
-//! What should be in Pulsar, from the configuration. [pure]
+//! Derives the desired Pulsar tenant, namespaces and topics from the configuration. [pure]
 
 use std::time::Duration;
 
 use crate::names;
 use tidegate_config::CloudConfig;
 
-/// Most that Pulsar's retention takes in either unit: both are Java ints.
+/// Maximum retention in minutes or megabytes. Pulsar stores both as Java ints.
 const RETENTION_MAX: i64 = i32::MAX as i64;
-/// What `control` keeps per topic, whatever its age: a gateway that was away for a year must find its newest desired
-/// state. Pulsar trims whole ledgers, also the one with the newest message when a new, empty one was begun after it (the
-/// topic was loaded anew), so the limit must be beyond what comes into one ledger: 4 hours by default, a message of at most
-/// 1 MiB a minute. At a push of 10 KB a day it takes 280 years to reach.
+/// Retention per topic in the `control` namespace, in MiB. There is no time limit, because a gateway that was offline
+/// for a year must still find its desired state.
+///
+/// Pulsar trims whole ledgers, including the one with the newest message if an empty ledger was started after it (when
+/// the topic was reloaded). The limit must therefore exceed the size of one ledger, which by default spans 4 hours,
+/// with at most one 1 MiB message per minute. At one 10 KB push per day, reaching the limit takes 280 years.
 const CONTROL_MB: i64 = 1024;
-/// Bundles of `control`: Pulsar moves topics between brokers in bundles and begins with 4. Two topics a gateway, and a
-/// bundle is split at 1,000: good for 30,000 gateways without a split.
+/// Initial number of bundles in the `control` namespace, enough for 30,000 gateways without a split.
+///
+/// Pulsar moves topics between brokers in bundles, starts with 4, and splits a bundle at 1,000 topics. Each gateway has
+/// two topics.
 const CONTROL_BUNDLES: u32 = 64;
-/// What gateways' reports keep: the last of each node counts, and a decision that a controller has not read within this
-/// time is seen in the node's next report all the same.
+/// Retention of gateway reports in minutes. Only a node's last report counts, and an outcome that the controller misses
+/// also shows in the node's next report.
 const REPORTS_MINUTES: i64 = 3 * 1440;
-/// A report every minute, of some 600 bytes with its signature and Pulsar's part: 2 GiB are three days of 800 gateways and
-/// half an hour of 100,000. A process reads all of it when it starts.
+/// Retention of gateway reports in MiB. A cloud process reads all of them at startup.
+///
+/// At one report of about 600 bytes per minute, including signature and Pulsar's overhead, 2 GiB last three days for
+/// 800 gateways and half an hour for 100,000.
 const REPORTS_MB: i64 = 2048;
 
-/// Everything that should be there, on every cluster alike.
+/// The tenant, namespaces and topics that should exist on every cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Desired {
-    /// The tenant.
     pub tenant: String,
-    /// The clusters to work on, each through its own admin URL; at least one.
+    /// The clusters to provision, each through its own admin URL. Never empty.
     pub clusters: Vec<ClusterAt>,
-    /// Names of the clusters that the tenant may use and its topics live in.
+    /// Names of the clusters that the tenant may use and that its topics are replicated to.
     pub names: Vec<String>,
-    /// Namespaces below the tenant.
+    /// The tenant's namespaces.
     pub namespaces: Vec<Namespace>,
-    /// Topics in the namespace of the lanes.
+    /// The lane and dead letter topics in the `telemetry` namespace.
     pub topics: Vec<Topic>,
-    /// Whether the operator said that a topic that exists may get more partitions: see [`super::Conflict::Grow`].
+    /// Whether the operator allowed adding partitions to existing topics. See [`super::Conflict::Grow`].
     pub grow: bool,
 }
 
-/// Where a cluster is.
+/// The name and URLs of a Pulsar cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterAt {
-    /// Its name in Pulsar.
     pub name: String,
-    /// Its service URL, as the other clusters reach it.
+    /// The service URL at which the other clusters reach this one.
     pub service: String,
-    /// Its admin URL.
     pub admin: String,
 }
 
-/// One namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
-    /// Its name below the tenant.
+    /// The namespace name without the tenant.
     pub name: String,
-    /// What its topics keep after it was consumed.
+    /// How long, and up to what size, its topics keep acknowledged messages.
     pub retention: Retention,
-    /// Bundles that it is created with; `None`: as many as the broker's default says.
+    /// Initial number of bundles, or `None` for the broker's default.
     pub bundles: Option<u32>,
-    /// Whether a topic may appear because somebody uses its name. Not among the lanes: such a topic has neither the
-    /// right partitions nor the cloud's subscription, and Pulsar deletes what was stored in it and acknowledged.
+    /// Whether topics are created automatically on first use. Off for lanes: such a topic would lack the right
+    /// partitions and the cloud's subscription, and Pulsar would delete events that it had confirmed.
     pub auto_topics: bool,
 }
 
-/// Pulsar's retention, in Pulsar's units; -1: without limit, both 0: nothing is kept.
+/// A retention policy in Pulsar's units. A value of -1 means unlimited, and 0 in both fields retains nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
-    /// Minutes.
     pub minutes: i64,
-    /// Megabytes (2^20) per topic or partition.
+    /// Size limit in MiB per topic or partition.
     pub megabytes: i64,
 }
 
-/// One topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
-    /// Its name below the namespace.
+    /// The topic name without tenant and namespace.
     pub name: String,
-    /// Partitions; `None`: not partitioned.
+    /// Number of partitions, or `None` for a non-partitioned topic.
     pub partitions: Option<u32>,
-    /// The lane whose topic this is.
     pub lane: String,
-    /// The cloud's subscriptions on it: one for each sink; on dead letters `pulsar.subscription`.
+    /// The cloud's subscriptions: one per sink, or `pulsar.subscription` on a dead letter topic.
     pub subscriptions: Vec<String>,
 }
 
-/// Why the configuration does not say what is wanted.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DesiredError {
-    /// A cluster is named but not to be found.
-    #[error("[pulsar] clusters names {name:?}, but no [[cluster]] says where it is: add one, or remove the name")]
+    #[error("[pulsar] clusters lists {name:?}, but there is no [[cluster]] with that name; add one, or remove the name")]
     Nowhere {
-        /// The name.
         name: String,
     },
-    /// Two clusters with one name.
-    #[error("[[cluster]] {name:?} is there twice")]
+    #[error("duplicate [[cluster]] name {name:?}; rename or remove one of them")]
     Twice {
-        /// The name.
         name: String,
     },
-    /// No cluster at all.
-    #[error("[pulsar] clusters is empty: name the cluster that `admin` leads to, such as \"standalone\"")]
+    #[error("[pulsar] clusters is empty; add the name of the cluster that `admin` points to, such as \"standalone\"")]
     NoCluster,
-    /// No lane.
-    #[error("there is no [[lane]]: without one there is nothing to send events to")]
+    #[error("the configuration has no [[lane]]; add at least one")]
     NoLane,
-    /// One topic for two purposes.
-    #[error("two lanes need the topic {topic:?} (a lane's dead letters go to \"<lane>-dead\"): rename one of them")]
+    #[error("two lanes need the topic {topic:?} (a lane's dead letters go to \"<lane>-dead\"); rename one of them")]
     Topic {
-        /// The topic.
         topic: String,
     },
-    /// A lane without partitions.
-    #[error("lane {lane:?} has partitions = 0: it needs at least 1")]
+    #[error("lane {lane:?} has partitions = 0; set it to at least 1")]
     Partitions {
-        /// The lane.
         lane: String,
     },
 }
 
 impl Desired {
-    /// Reads the configuration.
     pub fn from_config(config: &CloudConfig) -> Result<Self, DesiredError> {
         let pulsar = &config.pulsar;
         let (clusters, names) = clusters(config)?;
@@ -143,9 +130,9 @@ impl Desired {
                 namespace(names::TELEMETRY, retention, false),
                 Namespace { bundles: Some(CONTROL_BUNDLES), ..control },
                 namespace(names::REPORTS, Retention { minutes: REPORTS_MINUTES, megabytes: REPORTS_MB }, true),
-                // A place in the log is the number of an assignment: without its beginning all of it means something else.
+                // An assignment's number is its position in the log, so trimming the log would change every number.
                 namespace(names::ROLLOUTS, Retention { minutes: -1, megabytes: -1 }, true),
-                // A pack is useless when its first chunks are gone; packs are deleted whole, by whoever retires a version.
+                // A partly trimmed pack is useless. Packs are deleted whole when their version is retired.
                 namespace(names::MODELS, Retention { minutes: -1, megabytes: -1 }, true),
             ],
             topics: topics(config)?,
@@ -153,7 +140,8 @@ impl Desired {
     }
 }
 
-/// `[[cluster]]` decides when it is there; else the one cluster that `[pulsar] admin` leads to, under the first name.
+/// Returns the `[[cluster]]` entries. Without any, returns the cluster at `[pulsar] admin`, named after the first entry
+/// of `clusters`.
 fn clusters(config: &CloudConfig) -> Result<(Vec<ClusterAt>, Vec<String>), DesiredError> {
     let pulsar = &config.pulsar;
     if config.clusters.is_empty() {
@@ -165,7 +153,7 @@ fn clusters(config: &CloudConfig) -> Result<(Vec<ClusterAt>, Vec<String>), Desir
     if let Some(at) = (1..names.len()).find(|&i| names[..i].contains(&names[i])) {
         return Err(DesiredError::Twice { name: names[at].clone() });
     }
-    // The default was not written by anybody.
+    // Skip this check if `clusters` still has its default value.
     if pulsar.clusters != CloudConfig::default().pulsar.clusters
         && let Some(name) = pulsar.clusters.iter().find(|n| !names.contains(n))
     {
@@ -201,14 +189,15 @@ fn topics(config: &CloudConfig) -> Result<Vec<Topic>, DesiredError> {
 }
 
 impl Retention {
-    /// From what people write, rounded up. Pulsar refuses one limit of 0 beside one that is not: 0 in either is 0 in both.
+    /// Converts configured limits to Pulsar's units, rounding up. If either is 0, both become 0, because Pulsar rejects
+    /// a single zero limit.
     pub fn new(time: Duration, bytes: u64) -> Self {
         let minutes = clamp(time.as_secs().div_ceil(60));
         let megabytes = clamp(bytes.div_ceil(1 << 20));
         if minutes == 0 || megabytes == 0 { Self { minutes: 0, megabytes: 0 } } else { Self { minutes, megabytes } }
     }
 
-    /// The stronger of both, limit by limit.
+    /// Returns the larger of the two policies' values for each limit.
     pub fn or_stronger(self, other: Self) -> Self {
         let longer = |a: i64, b: i64| if a < 0 || b < 0 { -1 } else { a.max(b) };
         Self { minutes: longer(self.minutes, other.minutes), megabytes: longer(self.megabytes, other.megabytes) }
@@ -225,13 +214,13 @@ impl std::fmt::Display for Retention {
             return f.write_str("nothing");
         }
         match self.minutes {
-            m if m < 0 => f.write_str("for ever")?,
+            m if m < 0 => f.write_str("forever")?,
             m if m % 1440 == 0 => write!(f, "{} d", m / 1440)?,
             m if m % 60 == 0 => write!(f, "{} h", m / 60)?,
             m => write!(f, "{m} min")?,
         }
         match self.megabytes {
-            m if m < 0 => f.write_str(" without a limit in size"),
+            m if m < 0 => f.write_str(" without a size limit"),
             m if m % 1024 == 0 => write!(f, " up to {} GiB", m / 1024),
             m => write!(f, " up to {m} MiB"),
         }

@@ -1,16 +1,16 @@
-//! What Tidegate needs in Pulsar, and how it comes to be there: `desired` from the configuration, `observe` what is,
-//! `plan` the difference, `apply` it, and look again until nothing is left to do.
+//! Provisions Pulsar for Tidegate: derives the `desired` state from the configuration, runs `observe` on the clusters,
+//! and computes a `plan` to `apply`, until nothing is left to do.
 //!
-//! What provisioning does to settings that exist:
-//! - It adds what is missing and raises what is too weak (shorter retention, fewer partitions, deduplication off).
-//! - It leaves alone what is stronger than configured (longer retention, more allowed or replication clusters, other
-//!   subscriptions and topics, permissions) and says so in a note. To lower a setting, use Pulsar's own tools.
-//! - Fewer partitions than there are is an error before anything is changed: Pulsar cannot take partitions away.
-//! - It never deletes anything.
+//! Existing settings are treated as follows:
+//! - Missing items are added and weak settings are raised (shorter retention, fewer partitions, deduplication off).
+//! - Settings stronger than configured are kept and noted (longer retention, more allowed or replication clusters,
+//!   other subscriptions and topics, permissions). Use Pulsar's own tools to lower a setting.
+//! - Configuring fewer partitions than exist fails before anything is changed, because Pulsar cannot remove partitions.
+//! - Nothing is ever deleted.
 //!
-//! `access` is apart from that: what the role of one gateway may do.
+//! The `access` module is separate, and manages the permissions of one gateway's role.
 //!
-//! Architecture Invariant: `plan` sees only values; whether to change something is decided there and nowhere else.
+//! Architecture Invariant: `plan` works only on values, and is the only place that decides whether to change something.
 
 pub mod access;
 pub mod apply;

@@ -1,4 +1,4 @@
-//! What is in Pulsar now, one cluster at a time; only reads.
+//! Reads the current state of one Pulsar cluster without changing it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,66 +11,66 @@ use crate::admin::{Admin, encode};
 use crate::admin_error::AdminError;
 use crate::names;
 
-/// Most partitions of a lane that are looked at one by one: a guard against a wrong number, not a promise of speed.
+/// Maximum number of partitions to inspect per lane. This guards against an absurd count, and does not guarantee speed.
 const PARTITIONS_MAX: u32 = 4096;
 
-/// What one cluster has of what is [`Desired`].
+/// The current state of one cluster, limited to the resources in [`DesiredSetup`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observed {
-    /// Clusters it knows, with all their settings: a change must keep those that are none of ours.
+    /// The clusters registered at this one, with all their settings, so that an update can preserve those Tidegate does
+    /// not manage.
     pub known: BTreeMap<String, Map<String, Value>>,
-    /// The tenant.
+    /// The tenant, if it exists.
     pub tenant: Option<Tenant>,
-    /// Those of the desired namespaces that exist.
+    /// The policies of the desired namespaces that already exist.
     pub namespaces: BTreeMap<String, Policies>,
-    /// Those of the desired topics that exist.
+    /// The desired topics that already exist.
     pub topics: BTreeMap<String, Topic>,
-    /// The broker's settings, where the token may read them.
+    /// The broker's settings, or `None` if the token may not read them.
     pub broker: Option<Broker>,
 }
 
-/// A tenant, as Pulsar writes it.
+/// A tenant as returned by the Pulsar admin API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Tenant {
-    /// Roles that administer it.
     #[serde(default)]
     pub admin_roles: Vec<String>,
-    /// Clusters it may use.
     #[serde(default)]
     pub allowed_clusters: Vec<String>,
 }
 
-/// The policies of a namespace that matter here, as Pulsar writes them.
+/// The namespace policies that provisioning checks, as returned by the Pulsar admin API.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct Policies {
-    /// Clusters its topics live in.
+    /// The clusters that the namespace's topics are replicated to.
     #[serde(default)]
     pub replication_clusters: Vec<String>,
-    /// `None`: as the broker's default says.
+    /// Whether deduplication is enabled, or `None` for the broker's default.
     #[serde(default, rename = "deduplicationEnabled")]
     pub deduplication: Option<bool>,
-    /// `None`: as the broker's default says.
+    /// The retention policy, or `None` for the broker's default.
     #[serde(default)]
     pub retention_policies: Option<RetentionPolicies>,
-    /// `None`: as the broker's default says. Kept whole: only one of its fields is ours.
+    /// The inactive topic policy, or `None` for the broker's default. Kept as raw JSON, because provisioning changes
+    /// only one field.
     #[serde(default)]
     pub inactive_topic_policies: Option<Map<String, Value>>,
-    /// `None`: as the broker's default says.
+    /// The automatic topic creation policy, or `None` for the broker's default.
     #[serde(default, rename = "autoTopicCreationOverride")]
     pub auto_topics: Option<AutoTopics>,
-    /// Seconds after which what nobody has acknowledged is dropped.
+    /// Seconds after which unacknowledged messages are dropped.
     #[serde(default)]
     pub message_ttl_in_seconds: Option<i64>,
-    /// Minutes after which a subscription that nobody uses is deleted.
+    /// Minutes after which an unused subscription is deleted.
     #[serde(default)]
     pub subscription_expiration_time_minutes: Option<i64>,
-    /// Limits of the backlog, by kind.
+    /// Backlog quotas by quota type.
     #[serde(default)]
     pub backlog_quota_map: BTreeMap<String, BacklogQuota>,
 }
 
-/// Retention, as Pulsar writes it.
+/// A retention policy as returned by the Pulsar admin API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct RetentionPolicies {
     #[serde(rename = "retentionTimeInMinutes")]
@@ -85,48 +85,47 @@ impl From<RetentionPolicies> for Retention {
     }
 }
 
-/// Whether topics appear by themselves.
+/// A namespace's policy for creating topics automatically on first use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct AutoTopics {
-    /// They do.
     #[serde(default, rename = "allowAutoTopicCreation")]
     pub allowed: bool,
-    /// With partitions, or without.
+    /// Whether automatically created topics are partitioned or non-partitioned.
     #[serde(default, rename = "topicType")]
     pub kind: Option<String>,
 }
 
-/// A limit of the backlog.
+/// A backlog quota as returned by the Pulsar admin API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct BacklogQuota {
-    /// What happens at the limit.
+    /// The broker's action when the quota is exceeded, such as `consumer_backlog_eviction`.
     #[serde(default)]
     pub policy: String,
 }
 
-/// A topic that exists.
+/// The observed state of an existing topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topic {
-    /// Its partitions; 0: it is not partitioned.
+    /// Number of partitions, or 0 for a non-partitioned topic.
     pub partitions: u32,
-    /// Subscriptions of each partition (of the topic itself if it has none); `None`: the partition is missing.
+    /// Subscription names for each partition, or for the topic if it is not partitioned. `None` marks a missing
+    /// partition.
     pub subscriptions: Vec<Option<BTreeSet<String>>>,
-    /// Replicators of each partition, by the cluster they lead to; empty when the namespace has one cluster.
+    /// Replicators of each partition, keyed by target cluster. Empty if the namespace has only one cluster.
     pub replicators: Vec<BTreeMap<String, Replicator>>,
 }
 
-/// What takes a topic's messages to another cluster, as Pulsar writes it.
+/// Statistics of the replicator that copies a topic to another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct Replicator {
-    /// It is connected now. One that has nothing to do may not be.
+    /// Whether the replicator is connected. An idle one may be disconnected.
     #[serde(default)]
     pub connected: bool,
-    /// Messages that wait for it.
+    /// Number of messages waiting to be replicated.
     #[serde(default, rename = "replicationBacklog")]
     pub backlog: i64,
 }
 
-/// Looks at one cluster.
 pub fn observe(admin: &Admin, desired: &Desired) -> Result<Observed, AdminError> {
     let mut seen = Observed { broker: broker(admin)?, ..Observed::default() };
     for name in admin.get::<Vec<String>>("clusters")?.unwrap_or_default() {
@@ -168,11 +167,11 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
     let path = format!("persistent/{tenant}/{}/{}", names::TELEMETRY, encode(name));
     let Some(Metadata { partitions }) = admin.get(&format!("{path}/partitions"))? else { return Ok(None) };
     if partitions > PARTITIONS_MAX {
-        let reason = format!("{partitions} partitions; at most {PARTITIONS_MAX} are looked at");
+        let reason = format!("the topic has {partitions} partitions, the limit is {PARTITIONS_MAX}");
         return Err(AdminError::Answer { url: format!("{}/admin/v2/{path}", admin.url()), reason });
     }
-    // The subscriptions of a partitioned topic are the union over its partitions: one that is missing on a single
-    // partition does not show there (seen with 4.0.7). So each is asked.
+    // Query each partition: a partitioned topic lists the union of their subscriptions, which hides one that is missing
+    // on a single partition (seen with 4.0.7).
     let each: Vec<String> = match partitions {
         0 => vec![path],
         n => (0..n).map(|i| format!("{path}-partition-{i}")).collect(),
@@ -181,7 +180,7 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
     for path in each {
         topic.subscriptions.push(admin.get(&format!("{path}/subscriptions"))?);
         if replicated {
-            // Without its publishers: a lane has thousands.
+            // Exclude publishers, since a lane can have thousands.
             let stats = admin.get::<Stats>(&format!("{path}/stats?excludePublishers=true&excludeConsumers=true"))?;
             topic.replicators.push(stats.unwrap_or_default().replication);
         }
@@ -189,7 +188,7 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
     Ok(Some(topic))
 }
 
-/// The broker's settings; only superusers may read them.
+/// Reads the broker's settings. Returns `None` if the token is not a superuser's.
 fn broker(admin: &Admin) -> Result<Option<Broker>, AdminError> {
     match admin.get::<Map<String, Value>>("brokers/configuration/runtime") {
         Ok(settings) => Ok(settings.as_ref().map(Broker::read)),

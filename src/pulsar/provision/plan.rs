@@ -1,9 +1,11 @@
-//! From what should be and what is to the steps between, in the order in which they are safe. [pure]
+//! Computes the steps from the observed to the desired state, in a safe order. [pure]
 //!
-//! The order: clusters learn of each other, then tenants, then namespaces, each with all its policies in the one request
-//! that creates it (no event can come before deduplication, retention and replication are on: a replicator starts at the
-//! *latest* message when its topic is older than it, `replicationStartAt` in 4.0.7), then topics, then subscriptions.
-//! Replication of a namespace that exists already comes last, when the other clusters have its topics and subscriptions.
+//! Clusters are registered with each other first, followed by tenants, namespaces, topics and subscriptions. A
+//! namespace is created with all its policies in one request, so that no event arrives before deduplication, retention
+//! and replication are on. That matters because a replicator starts at the *latest* message of an existing topic
+//! (`replicationStartAt` in 4.0.7).
+//!
+//! Replication of an existing namespace is enabled last, once the other clusters have its topics and subscriptions.
 
 use std::collections::BTreeSet;
 
@@ -15,42 +17,40 @@ use super::observe::{Observed, Policies};
 use crate::admin::{Change, Verb, encode};
 use crate::names;
 
-/// What is to be done, and what is to be said.
+/// The provisioning steps to apply, and the notes and warnings to show.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// In this order.
+    /// The steps in the order in which they must be applied.
     pub steps: Vec<Step>,
-    /// What Pulsar does by itself after a step, and has not done yet.
+    /// Changes that Pulsar makes asynchronously after a step and that are still pending.
     pub waiting: Vec<Remark>,
-    /// What is left alone although it differs.
+    /// Differences from the configuration that are deliberately left unchanged.
     pub notes: Vec<Remark>,
-    /// What can cost events and is not ours to change.
+    /// Settings that can lose events, but that provisioning does not change.
     pub warnings: Vec<Remark>,
 }
 
-/// One change of one cluster.
+/// One admin request to one cluster, with its description.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
-    /// Which of [`Desired::clusters`].
+    /// Index of the cluster in [`DesiredSetup::clusters`].
     pub at: usize,
-    /// What it does, for people.
+    /// Human-readable description of the step.
     pub sentence: String,
-    /// How.
     pub change: Change,
 }
 
-/// One sentence about one cluster.
+/// A human-readable note or warning about one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remark {
-    /// The cluster's name.
     pub cluster: String,
-    /// The sentence.
     pub text: String,
 }
 
-/// The steps from `seen` (one for each of [`Desired::clusters`]) to `desired`, or everything that stands in the way.
+/// Returns the steps that lead from `seen` to `desired`, or all conflicts. `seen` has one entry for each of
+/// [`DesiredSetup::clusters`].
 pub fn plan(desired: &Desired, seen: &[Observed]) -> Result<Plan, Vec<Conflict>> {
-    assert_eq!(desired.clusters.len(), seen.len(), "one look for each cluster");
+    assert_eq!(desired.clusters.len(), seen.len(), "expected one observation per cluster");
     let conflicts = conflicts(desired, seen);
     if !conflicts.is_empty() {
         return Err(conflicts);
@@ -96,7 +96,7 @@ impl Planner<'_> {
         self.plan.warnings.push(Remark { cluster: self.desired.clusters[at].name.clone(), text });
     }
 
-    /// Each cluster must know the others. Its own entry is its own business.
+    /// Plans the registration of all other clusters at this one. The cluster's own entry is never changed.
     fn clusters(&mut self, at: usize, here: &ClusterAt, seen: &Observed) {
         for other in self.desired.clusters.iter().filter(|c| c.name != here.name) {
             let wanted = addresses(other);
@@ -179,7 +179,7 @@ impl Planner<'_> {
         }
         let inactive = there.inactive_topic_policies.as_ref();
         if inactive.and_then(|p| p.get("deleteWhileInactive")) != Some(&Value::Bool(false)) {
-            let sentence = format!("keep topics of {name} that are quiet for long");
+            let sentence = format!("disable deletion of inactive topics in {name}");
             self.step(at, sentence, Verb::Post, format!("{path}/inactiveTopicPolicies"), Some(inactive_json(inactive)));
         }
         let auto_topics = there.auto_topics.clone().unwrap_or_default();
@@ -189,8 +189,8 @@ impl Planner<'_> {
         };
         if !is_right {
             let sentence = match wanted.auto_topics {
-                true => format!("let topics of {name} appear by themselves, without partitions"),
-                false => format!("let no topic of {name} appear by itself"),
+                true => format!("enable automatic creation of non-partitioned topics in {name}"),
+                false => format!("disable automatic topic creation in {name}"),
             };
             let body = auto_topics_json(wanted.auto_topics);
             self.step(at, sentence, Verb::Post, format!("{path}/autoTopicCreation"), Some(body));
@@ -209,20 +209,21 @@ impl Planner<'_> {
         }
     }
 
-    /// Policies that lose events in silence. An operator made them on purpose: said, not changed.
+    /// Warns about namespace policies that lose events silently. They are not changed, since an operator set them
+    /// deliberately.
     fn risks(&mut self, at: usize, name: &str, there: &Policies) {
         if let Some(seconds) = there.message_ttl_in_seconds.filter(|&n| n > 0) {
             self.warn(
                 at,
-                format!("{name} drops events that nobody has consumed after {seconds} s: remove its message TTL"),
+                format!("{name} drops unconsumed events after {seconds} s: remove its message TTL"),
             );
         }
         if let Some(minutes) = there.subscription_expiration_time_minutes.filter(|&n| n > 0) {
             self.warn(
                 at,
                 format!(
-                    "{name} deletes the cloud's subscription, and what it has not consumed, when no cloud process runs \
-                     for {minutes} minutes: remove its subscription expiration time"
+                    "{name} deletes the cloud's subscription and its backlog if no cloud process runs for {minutes} \
+                     minutes: remove its subscription expiration time"
                 ),
             );
         }
@@ -240,8 +241,8 @@ impl Planner<'_> {
         let path = self.topic_path(&wanted.name);
         let name = &wanted.name;
         let there = seen.topics.get(&wanted.name);
-        // "LocalTopicOnly": each cluster is told by its own step; otherwise 4.0.7 reaches across and says 204 even when
-        // the other cluster did not do it (seen: the namespace was missing there).
+        // Use "LocalTopicOnly" and one step per cluster. Otherwise 4.0.7 forwards the request and returns 204 even if
+        // the other cluster failed (seen when the namespace was missing there).
         match (wanted.partitions, there) {
             (Some(n), None) => {
                 let sentence = format!("create topic {name} with {}", count(n, "partition"));
@@ -271,12 +272,12 @@ impl Planner<'_> {
             |of_partition: &Option<BTreeSet<String>>| of_partition.as_ref().is_some_and(|s| s.contains(subscription));
         let present = there.map_or(0, |t| t.subscriptions.iter().filter(|s| has(s)).count());
         if there.is_some_and(|t| present == t.subscriptions.len()) {
-            // Pulsar gives a partition that is added the subscriptions of the others (seen with 4.0.7).
+            // A new partition inherits the subscriptions of the others (seen with 4.0.7).
             return;
         }
         let topic = self.topic_path(&wanted.name);
-        // Of a partitioned topic as a whole when none has it: one request. Else where it is missing, because the request
-        // for the whole would be refused with 409.
+        // If no partition has the subscription, one request creates it on all. Otherwise that request fails with 409,
+        // so create it on each partition that lacks it.
         let targets: Vec<(String, String)> = match there {
             Some(t) if present > 0 => (0..t.subscriptions.len())
                 .filter(|&i| !has(&t.subscriptions[i]))
@@ -284,7 +285,7 @@ impl Planner<'_> {
                 .collect(),
             _ => vec![(topic, wanted.name.clone())],
         };
-        // Java's MessageId.earliest. Its JSON form is not documented; a message that was there before is delivered.
+        // The undocumented JSON form of Java's MessageId.earliest, so that existing messages are delivered too.
         let earliest = json!({ "ledgerId": -1, "entryId": -1, "partitionIndex": -1 });
         for (path, name) in targets {
             let sentence = format!("create subscription {subscription} on {name}, from the first event on");
@@ -293,9 +294,11 @@ impl Planner<'_> {
         }
     }
 
-    /// A replicator begins at the latest message when it appears. Pulsar creates those of topics that exist some time
-    /// *after* it answered the request that turned replication on (seen with 4.0.7: 170 ms later 3 of 16 partitions had
-    /// none): what is sent in between never reaches the other cluster. So provisioning is over only when all are there.
+    /// Marks missing replicators as pending, so that provisioning finishes only when all of them exist.
+    ///
+    /// A new replicator starts at the latest message, and Pulsar creates those of existing topics some time *after* it
+    /// confirms the replication change. Anything sent in between never reaches the other cluster. With 4.0.7, 3 of 16
+    /// partitions still had no replicator after 170 ms.
     fn replicators(&mut self, at: usize, here: &ClusterAt, seen: &Observed) {
         for (name, topic) in &seen.topics {
             let mut stuck = std::collections::BTreeMap::<&String, i64>::new();
@@ -341,7 +344,7 @@ impl Planner<'_> {
     }
 }
 
-/// The fields of Pulsar's ClusterData that say where `cluster` is.
+/// Returns the URL fields of Pulsar's `ClusterData` for `cluster`.
 fn addresses(cluster: &ClusterAt) -> serde_json::Map<String, Value> {
     let admin = cluster.admin.trim_end_matches('/');
     let mut data = serde_json::Map::new();
@@ -356,7 +359,8 @@ fn addresses(cluster: &ClusterAt) -> serde_json::Map<String, Value> {
     data
 }
 
-/// Pulsar's word for topics that have none; a broker's default may be another, and order needs it.
+/// Pulsar's topic type without partitions. It is set explicitly, because message order depends on it and the broker
+/// default may differ.
 const NOT_PARTITIONED: &str = "non-partitioned";
 
 fn auto_topics_json(allowed: bool) -> Value {
@@ -370,7 +374,8 @@ fn retention_json(r: Retention) -> Value {
     json!({ "retentionTimeInMinutes": r.minutes, "retentionSizeInMB": r.megabytes })
 }
 
-/// Keeps what an operator set beside the one field that is ours; 60 s is Pulsar's default and has no effect then.
+/// Builds a policy that keeps inactive topics, preserving the operator's other fields. The 60 s are Pulsar's default
+/// and have no effect here.
 fn inactive_json(there: Option<&serde_json::Map<String, Value>>) -> Value {
     let mut policies = there.cloned().unwrap_or_default();
     policies.entry("inactiveTopicDeleteMode").or_insert_with(|| json!("delete_when_no_subscriptions"));
@@ -379,7 +384,7 @@ fn inactive_json(there: Option<&serde_json::Map<String, Value>>) -> Value {
     Value::Object(policies)
 }
 
-/// `there` with what it lacks of `wanted`, and what that is; `None`: it lacks nothing.
+/// Returns the union of both lists and the names that were added, or `None` if `there` already has all of `wanted`.
 fn union(there: &[String], wanted: &[String]) -> Option<(Vec<String>, Vec<String>)> {
     let added = others(wanted, there);
     (!added.is_empty()).then(|| ([there, &added].concat(), added))

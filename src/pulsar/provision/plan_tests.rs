@@ -1,4 +1,4 @@
-//! Property tests of the plan: from any state found it converges, lowers nothing and deletes nothing.
+//! Tests that the provisioning plan converges from any state without lowering or deleting anything.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ fn fresh(desired: &Desired) -> Vec<Observed> {
     desired.clusters.iter().map(one).collect()
 }
 
-/// What Pulsar does with a step, as far as it is observed. Refuses what Pulsar refuses.
+/// Applies a step to the observed state as Pulsar would, and rejects what Pulsar rejects.
 fn perform(seen: &mut Observed, change: &Change) {
     let body = change.body.clone().unwrap_or_default();
     let (path, _) = change.path.split_once('?').unwrap_or((&change.path, ""));
@@ -129,7 +129,7 @@ fn perform_all(seen: &mut [Observed], plan: &Plan) {
     plan.steps.iter().for_each(|step| perform(&mut seen[step.at], &step.change));
 }
 
-/// Anything an operator, an older version or an interrupted run may have left.
+/// Generates any state that an operator, an older release or an interrupted run may have left.
 fn observed(names: Vec<String>) -> impl Strategy<Value = Vec<Observed>> {
     names.iter().map(|me| one_observed(me.clone(), names.clone())).collect::<Vec<_>>()
 }
@@ -340,6 +340,6 @@ fn retention_is_rounded_up_and_written_for_people() {
     assert_eq!(of(u64::MAX, u64::MAX), Retention { minutes: i64::from(i32::MAX), megabytes: i64::from(i32::MAX) });
     assert_eq!(of(7 * 86_400, 10 << 30).to_string(), "7 d up to 10 GiB");
     assert_eq!(of(5400, 1 << 20).to_string(), "90 min up to 1 MiB");
-    assert_eq!(Retention { minutes: -1, megabytes: -1 }.to_string(), "for ever without a limit in size");
+    assert_eq!(Retention { minutes: -1, megabytes: -1 }.to_string(), "forever without a size limit");
     assert_eq!(of(0, 0).to_string(), "nothing");
 }

@@ -1,4 +1,4 @@
-//! A Pulsar cluster: finds the broker of a topic by lookups, and connects to it.
+//! Looks up which broker of a Pulsar cluster owns a topic, and connects to it.
 
 use std::collections::HashMap;
 
@@ -7,12 +7,11 @@ use super::error::LinkError;
 use super::lookup::{Lookup, Place};
 use super::requests;
 
-/// The address of a cluster, and how to connect to it.
+/// The service address and connection settings of a Pulsar cluster.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// Token, authorities, time to connect.
     pub connector: Connector,
-    /// The broker or proxy that is asked first.
+    /// The broker or proxy that receives the first lookup request.
     pub service: Place,
 }
 
@@ -29,14 +28,13 @@ impl Cluster {
     }
 }
 
-/// Connections to the brokers of a cluster, for requests only.
+/// One connection per broker, used only for requests such as lookups.
 pub struct Pool<'c> {
     cluster: &'c Cluster,
     connections: HashMap<Place, Connection>,
 }
 
 impl<'c> Pool<'c> {
-    /// An empty pool.
     pub fn new(cluster: &'c Cluster) -> Self {
         Self { cluster, connections: HashMap::new() }
     }
@@ -49,15 +47,14 @@ impl<'c> Pool<'c> {
         self.connections.get_mut(place).ok_or_else(|| requests::unexpected(&place.0.authority()))
     }
 
-    /// Removes and returns the connection to `place`.
     pub fn remove(&mut self, place: &Place) -> Option<Connection> {
         self.connections.remove(place)
     }
 
-    /// How many partitions `topic` has; 0: it is not partitioned, or does not exist.
+    /// Returns the number of partitions of `topic`, or 0 if it is not partitioned or does not exist.
     pub async fn partitions(&mut self, topic: &str) -> Result<u32, LinkError> {
         let connection = self.connection(&self.cluster.service).await?;
-        let answer = connection.request("asking for the partitions", |id| requests::partitions(topic, id)).await?;
+        let answer = connection.request("fetching the partition count", |id| requests::partitions(topic, id)).await?;
         requests::partitions_found(&connection.broker, topic, answer)
     }
 

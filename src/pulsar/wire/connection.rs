@@ -1,4 +1,4 @@
-//! One connection to one broker: address, TCP, TLS, handshake, and requests while nothing else is going on.
+//! Connects to a Pulsar broker (TCP, TLS, handshake) and exchanges frames with it.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -29,86 +29,85 @@ use crate::credentials::Credentials;
 use tidegate_common::security::tls;
 use tidegate_config::edge;
 
-/// Pulsar's protocol version we speak: 19 is the newest of the crate's PulsarApi.proto.
+/// The Pulsar protocol version that we announce. 19 is the newest in the crate's PulsarApi.proto.
 const PROTOCOL_VERSION: i32 = 19;
 
-/// What a broker takes that does not say so itself (Pulsar's default).
+/// Maximum message size in bytes if the broker does not announce a limit (Pulsar's default).
 const MESSAGE_MAX_DEFAULT: usize = 5 << 20;
 
-/// Data that is not acknowledged by the other machine for this long ends the connection (TCP_USER_TIMEOUT):
-/// a half-open connection is found while events wait for receipts, and a slow one that moves is kept.
+/// How long sent data may stay unacknowledged before the kernel closes the connection (TCP_USER_TIMEOUT). This detects
+/// a half-open connection while events wait for receipts, but keeps a slow one that makes progress.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
 
-/// While a connection attempt hangs, another is started beside it every so often: the kernel repeats a lost SYN only
-/// after 1, 3, 7, 15 s, and the first byte should leave within a second after the link is back.
+/// Delay before another connection attempt starts in parallel to a pending one. The kernel retransmits a lost SYN only
+/// after 1, 3, 7 and 15 s, but sending should resume within a second after the link recovers.
 const DIAL_AGAIN: Duration = Duration::from_millis(800);
 
-/// Most attempts at once.
+/// Maximum number of concurrent TCP connection attempts.
 const DIALS_MAX: usize = 8;
 
-/// Time for a broker to answer a lookup or to open a producer: it may have to load the topic from disk first.
+/// Timeout for a lookup or for opening a producer. The broker may have to load the topic from disk first.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time without incoming bytes after which a ping is sent.
 pub const PING_AFTER: Duration = Duration::from_secs(5);
 
-/// Time without incoming bytes after which the connection is closed. Brokers answer pings at once, except during a long garbage
-/// collection.
+/// Time without incoming bytes after which the connection is closed. Brokers answer pings immediately, except during a
+/// long garbage collection.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Reading pauses while more bytes than this wait to be written, so that a broker that does not read cannot fill the memory.
+/// Maximum number of unsent bytes before reading pauses. Without this limit, a broker that stops reading could exhaust
+/// our memory.
 const OUTPUT_BYTES_MAX: usize = 2 << 20;
 
 /// Read size while the size of the next frame is unknown. It limits the buffer of an idle connection.
 const READ_BYTES: usize = 2 << 10;
 
-/// A buffer that has grown beyond this is freed once it is empty.
+/// Maximum capacity of an empty buffer, in bytes. A larger buffer is freed.
 const BUFFER_KEPT_BYTES: usize = 4 << 10;
 
 /// Pulsar's default ports.
 const PORT: u16 = 6650;
 const PORT_TLS: u16 = 6651;
 
-/// A byte stream, secure or not.
+/// A TCP or TLS byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// Where a broker listens.
+/// The network address of a Pulsar broker or proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Address {
-    /// Name or IP address.
+    /// Host name or IP address.
     pub host: String,
-    /// Port.
     pub port: u16,
-    /// TLS.
     pub tls: bool,
 }
 
 impl Address {
-    /// Reads a service URL.
+    /// Parses a `pulsar://` or `pulsar+ssl://` service URL.
     pub fn parse(url: &str) -> Result<Self, LinkError> {
         let unfit = |reason| LinkError::Url { url: url.to_owned(), reason };
         let (tls, rest) = match url.split_once("://") {
             Some(("pulsar", rest)) => (false, rest),
             Some(("pulsar+ssl", rest)) => (true, rest),
-            _ => return Err(unfit("it begins with neither pulsar:// nor pulsar+ssl://")),
+            _ => return Err(unfit("the scheme must be pulsar:// or pulsar+ssl://")),
         };
         let rest = rest.trim_end_matches('/');
-        // An IPv6 address stands in brackets; what follows its end, or the last colon, is the port.
+        // The port follows the last colon, unless that colon is inside the brackets of an IPv6 address.
         let (host, port) = match rest.rsplit_once(':') {
             Some((host, port)) if !port.ends_with(']') => {
-                (host, port.parse().map_err(|_| unfit("what follows the last colon is no port"))?)
+                (host, port.parse().map_err(|_| unfit("the port is not a valid number"))?)
             }
             _ => (rest, if tls { PORT_TLS } else { PORT }),
         };
         let host = host.trim_start_matches('[').trim_end_matches(']');
         if host.is_empty() || host.contains(['/', ',', ' ', '@']) {
-            return Err(unfit("it has no single host"));
+            return Err(unfit("the URL must contain exactly one host"));
         }
         Ok(Self { host: host.to_owned(), port, tls })
     }
 
-    /// `host:port`.
+    /// Returns `host:port`, with brackets around an IPv6 address.
     pub fn authority(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
@@ -118,57 +117,55 @@ impl Address {
     }
 }
 
-/// As a service URL that reads as the same address.
+/// Formats the address as a service URL that [`Address::parse`] accepts.
 impl std::fmt::Display for Address {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}://{}", if self.tls { "pulsar+ssl" } else { "pulsar" }, self.authority())
     }
 }
 
-/// What connecting needs, besides an address.
+/// Credentials, TLS settings and timeout for connections to brokers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connector {
-    /// The token.
     pub credentials: Credentials,
-    /// Authorities to trust.
+    /// File with the trusted CA certificates.
     pub ca_file: Option<PathBuf>,
-    /// A certificate to show, and the file of its key. A broker that is shown no token takes the name in it as who we are.
+    /// Paths of the client certificate and its key. Without a token, the broker uses the certificate's name as the
+    /// client's role.
     pub identity: Option<(PathBuf, PathBuf)>,
-    /// Time for TCP, TLS and the handshake together.
+    /// Total time limit for the TCP, TLS and Pulsar handshakes.
     pub connect_timeout: Duration,
-    /// Counts what its connections carry.
+    /// Counts the bytes sent and received on all connections of this connector.
     pub traffic: Traffic,
 }
 
-/// What [`Connection::poll`] reports.
+/// The result of [`Connection::poll`].
 #[derive(Debug)]
 pub enum Event {
     /// Bytes arrived; a frame may still be incomplete.
     Received,
-    /// A complete frame.
     Frame(Frame),
-    /// The connection failed or was closed.
     Lost(LinkError),
 }
 
-/// A connection after the handshake. Its futures are cancel-safe: a partial read or write continues with the next call.
+/// An established connection to a broker. Its futures are cancel-safe: the next call resumes a partial read or write.
 pub struct Connection {
     io: Box<dyn Io>,
     /// Bytes read and not yet decoded.
     input: BytesMut,
-    /// Bytes that wait to be written.
+    /// Encoded frames that have not been written to the socket yet.
     output: BytesMut,
     /// Whether the stream may still buffer written bytes, as TLS does.
     is_unflushed: bool,
     frames: Frames,
     /// Read size while the size of the next frame is unknown.
     read_bytes: usize,
-    /// Host and port, for messages.
+    /// The broker's `host:port`, for logs and error messages.
     pub broker: String,
-    /// Largest message this broker takes.
+    /// Maximum message size that the broker accepts, in bytes.
     pub message_max: usize,
     credentials: Credentials,
-    /// The broker has asked for the token again.
+    /// Whether the broker has sent an auth challenge that still needs a response.
     is_challenged: bool,
     keep_alive: KeepAlive,
     last_request: u64,
@@ -187,11 +184,11 @@ impl From<&edge::Uplink> for Connector {
 }
 
 impl Connector {
-    /// Connects to `address`; through it to the broker at `proxied`, if it is a proxy.
+    /// Connects to `address`. If that is a proxy, `proxied` names the broker behind it.
     pub async fn connect(&self, address: &Address, proxied: Option<&str>) -> Result<Connection, LinkError> {
         let broker = address.authority();
         let limit = self.connect_timeout;
-        // Large, and needed for a moment: whoever has a connection would keep the room for it.
+        // Boxed, because this future is large and short-lived. Otherwise every caller's future would keep space for it.
         timeout(limit, Box::pin(self.connect_unbounded(address, proxied))).await.map_err(|_| LinkError::Slow {
             broker,
             step: "connecting",
@@ -212,7 +209,7 @@ impl Connector {
         let identity = self.identity.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
         let config = tls::client_as(self.ca_file.as_deref(), identity)?;
         let name = ServerName::try_from(address.host.clone())
-            .map_err(|_| LinkError::Url { url: address.host.clone(), reason: "TLS cannot verify such a host name" })?;
+            .map_err(|_| LinkError::Url { url: address.host.clone(), reason: "the host name is not a valid TLS server name" })?;
         let secured = TlsConnector::from(config).connect(name, stream).await.map_err(|reason| LinkError::Tls {
             broker: address.authority(),
             advice: tls_advice(&reason),
@@ -226,23 +223,23 @@ fn tls_advice(error: &std::io::Error) -> &'static str {
     use rustls::CertificateError as C;
     match error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidCertificate(why)) => match why {
-            // A wrong authority of the same name shows as a bad signature.
+            // A different CA with the same name results in `BadSignature`.
             C::UnknownIssuer | C::BadSignature => {
-                "its authority is not trusted: give its certificate in uplink.ca_file, or log in if the network wants that \
-                 first"
+                "the broker's CA is not trusted: add its certificate to uplink.ca_file, or log in first if the \
+                 network has a captive portal"
             }
             C::NotValidForName | C::NotValidForNameContext { .. } => {
-                "its certificate is for another name: use that name in uplink.pulsar"
+                "the broker's certificate is for another host name: use that name in uplink.pulsar"
             }
             C::Expired | C::ExpiredContext { .. } => "renew the broker's certificate, or check this machine's clock",
             C::NotValidYet | C::NotValidYetContext { .. } => "check this machine's clock",
             _ => "check the broker's certificate",
         },
-        _ => "check that this port speaks TLS (usually 6651), and that no network's login page answers instead",
+        _ => "check that this port uses TLS (usually 6651) and that no captive portal intercepts the connection",
     }
 }
 
-/// Finds the host and connects to it.
+/// Resolves the host name and opens a TCP connection.
 async fn dial(address: &Address) -> Result<TcpStream, LinkError> {
     let found: Vec<SocketAddr> = tokio::net::lookup_host((address.host.as_str(), address.port))
         .await
@@ -250,18 +247,18 @@ async fn dial(address: &Address) -> Result<TcpStream, LinkError> {
         .collect();
     let connected = connect_any(&found).await;
     let stream = connected.map_err(|reason| LinkError::Connect { broker: address.authority(), reason })?;
-    // Both only make it better; a system without them still works.
+    // Both socket options are optimizations, so errors are ignored.
     let _ = stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
     Ok(stream)
 }
 
-/// Connects to whichever address answers first. Fails once each of them has: one that does so at once, as IPv6 does where there is none,
-/// does so again and again while another one is slow.
+/// Returns the first connection that succeeds to any of `addresses`. Fails only after every address has failed: one
+/// address may fail repeatedly and immediately (IPv6 on a host without it) while another is only slow.
 async fn connect_any(addresses: &[SocketAddr]) -> std::io::Result<TcpStream> {
     if addresses.is_empty() {
-        return Err(std::io::Error::other("the name has no address"));
+        return Err(std::io::Error::other("the host name resolves to no address"));
     }
     let mut failed = Vec::new();
     let mut attempts = FuturesUnordered::new();
@@ -306,7 +303,7 @@ impl Connection {
         }
     }
 
-    /// As it is after the handshake.
+    /// Wraps `io` in a connection that skips the handshake.
     #[cfg(any(test, feature = "testing"))]
     pub fn over(io: impl Io + 'static) -> Self {
         Self::new(Box::new(io), "broker".to_owned(), Credentials::None)
@@ -354,12 +351,13 @@ impl Connection {
         self.frames = Frames::with_entries(bytes_max);
     }
 
-    /// Sets the size of a read. A larger one is faster for many small entries.
+    /// Sets how many bytes are read per call. Larger reads are faster for many small entries.
     pub fn read_at_once(&mut self, bytes: usize) {
         self.read_bytes = bytes;
     }
 
-    /// Sends the request that `make` builds from its ID, and returns the answer. `step` describes it in errors.
+    /// Sends the request that `make` builds from a new ID and returns the response. `step` describes the request in
+    /// errors.
     pub async fn request(
         &mut self,
         step: &'static str,
@@ -370,17 +368,17 @@ impl Connection {
         answers.into_iter().next().ok_or_else(|| unexpected(&self.broker))
     }
 
-    /// Sends `requests`, each with its ID, and returns their answers in the same order.
+    /// Sends `requests`, each paired with its ID, and returns the responses in the same order.
     pub async fn requests(
         &mut self,
         step: &'static str,
         requests: Vec<(u64, BaseCommand)>,
     ) -> Result<Vec<BaseCommand>, LinkError> {
         let broker = self.broker.clone();
-        // In a place of its own: a command is large, and whoever asks is deep in something else, on the same stack.
+        // Boxed, because a `BaseCommand` is large and callers are already deep in the stack.
         let exchange = Box::pin(async {
             requests.iter().for_each(|(_, command)| self.queue(command));
-            // Not vec![None; …]: that would bring a clone of every command there is.
+            // `vec![None; …]` would pull the `Clone` code of every command type into the binary.
             let mut answers: Vec<Option<BaseCommand>> = requests.iter().map(|_| None).collect();
             while answers.iter().any(Option::is_none) {
                 // Entries belong to a consumer that was opened earlier; the broker sends them again.
@@ -435,12 +433,12 @@ impl Connection {
         }
     }
 
-    /// When bytes arrived last.
+    /// Returns when bytes were last received from the broker.
     pub fn last_received(&self) -> Instant {
         self.keep_alive.last_received()
     }
 
-    /// Whether a frame has arrived in part.
+    /// Returns whether a partially received frame is buffered.
     pub fn is_receiving(&self) -> bool {
         !self.input.is_empty()
     }
@@ -450,25 +448,24 @@ impl Connection {
         frame::command(&mut self.output, command);
     }
 
-    /// Returns the output buffer, to append frames.
+    /// Returns the output buffer, so that the caller can append frames.
     pub fn output(&mut self) -> &mut BytesMut {
         &mut self.output
     }
 
-    /// Sends a command.
     pub async fn send(&mut self, command: &BaseCommand) -> Result<(), LinkError> {
         self.queue(command);
         self.flush().await
     }
 
-    /// Waits until everything is written.
+    /// Writes all queued frames to the socket. Fails if that takes longer than [`SILENCE_MAX`].
     pub async fn flush(&mut self) -> Result<(), LinkError> {
         let written = timeout(SILENCE_MAX, poll_fn(|cx| self.poll_write(cx))).await;
-        let taken_nothing = || std::io::Error::other(format!("it took nothing for {} s", SILENCE_MAX.as_secs()));
+        let taken_nothing = || std::io::Error::other(format!("the write timed out after {} s", SILENCE_MAX.as_secs()));
         written.unwrap_or_else(|_| Err(taken_nothing())).map_err(|e| self.lost(e))
     }
 
-    /// Writes as much as possible, then reads.
+    /// Writes as much queued output as possible, then polls for the next incoming frame.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Event> {
         if let Poll::Ready(Err(e)) = self.poll_write(cx) {
             return Poll::Ready(Event::Lost(self.lost(e)));
@@ -539,15 +536,16 @@ impl Connection {
     }
 }
 
-/// A refusal by `broker`. Its message may carry a stack trace: one line of it is enough.
+/// Builds the error for a request that `broker` rejected. Keeps only the first line of the message, which may contain a
+/// stack trace.
 pub fn refused(broker: &str, what: impl Into<String>, code: i32, message: String) -> LinkError {
     let code = ServerError::try_from(code).unwrap_or(ServerError::UnknownError);
     let message = message.lines().next().unwrap_or_default().chars().take(300).collect();
     LinkError::Refused { broker: broker.to_owned(), what: what.into(), code, message }
 }
 
-/// A refused message was certainly not stored, whatever happened to those behind it. Other codes tell of a write
-/// that is still open, or of a broker that refuses everything until the producer is opened again.
+/// Returns whether a send error with `code` proves that the message was not stored, regardless of later messages. Other
+/// codes mean that the write may still complete, or that the broker rejects everything until the producer is reopened.
 pub fn is_final(code: i32) -> bool {
     use ServerError as E;
     matches!(
@@ -556,22 +554,23 @@ pub fn is_final(code: i32) -> bool {
     )
 }
 
-/// The request that a command answers.
+/// Returns the ID of the request that `command` responds to, if any.
 pub fn answered(command: &BaseCommand) -> Option<u64> {
     let c = command;
     c.partition_metadata_response
         .as_ref()
         .map(|a| a.request_id)
         .or(c.lookup_topic_response.as_ref().map(|a| a.request_id))
-        // Not ready: the broker will answer once more.
+        // If the producer is not ready yet, the broker sends a second response.
         .or(c.producer_success.as_ref().filter(|a| a.producer_ready.unwrap_or(true)).map(|a| a.request_id))
         .or(c.success.as_ref().map(|a| a.request_id))
         .or(c.get_last_message_id_response.as_ref().map(|a| a.request_id))
         .or(c.error.as_ref().map(|a| a.request_id))
 }
 
-/// Whether the broker closes, by `command`, what one of `requests` opens or asks about, as when its topic moves. That request may have been
-/// answered already, or is answered all the same; what was sent then would be ignored without a word.
+/// Returns an error if `command` closes a producer or consumer that one of `requests` refers to, for example because
+/// its topic moves. The request may still get a response, or have one already, but the broker would silently ignore
+/// anything sent afterward.
 fn closed(broker: &str, command: &BaseCommand, requests: &[(u64, BaseCommand)]) -> Option<LinkError> {
     let (what, topic) = requests.iter().find_map(|(_, request)| {
         if let (Some(closed), Some(opened)) = (&command.close_producer, &request.producer) {
@@ -586,7 +585,7 @@ fn closed(broker: &str, command: &BaseCommand, requests: &[(u64, BaseCommand)]) 
     Some(LinkError::Closed { broker: broker.to_owned(), what, topic })
 }
 
-/// Answer to a challenge: the token as it is now, because the one shown before has expired.
+/// Builds the response to an auth challenge. Loads the token again, because the previous one has expired.
 pub async fn auth_response(credentials: &Credentials) -> Result<BaseCommand, LinkError> {
     let token = credentials.token().await?;
     let response = CommandAuthResponse {
@@ -604,7 +603,7 @@ pub async fn auth_response(credentials: &Credentials) -> Result<BaseCommand, Lin
     })
 }
 
-/// The time by tokio's clock, which tests can advance.
+/// Returns the time from tokio's clock, which tests can advance.
 fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }

@@ -1,4 +1,4 @@
-//! Connections to brokers that are slow, silent, or not there.
+//! Tests connections to slow, unresponsive and unreachable brokers.
 
 use pulsar::message::proto::{
     CommandCloseConsumer, CommandCloseProducer, CommandConnected, CommandGetLastMessageId,
@@ -37,7 +37,7 @@ async fn asked(requests: Vec<(u64, BaseCommand)>, answers: Vec<BaseCommand>) -> 
     connection.unwrap().requests("opening", requests).await
 }
 
-/// A topic can move while those beside it are still being loaded.
+/// A topic can move to another broker while other topics are still loading.
 #[tokio::test]
 async fn what_the_broker_closes_while_it_is_asked_is_not_taken_for_open() {
     let producer = |id: u64| (id, requests::producer(&format!("topic-{id}"), id, id, "me", ProducerAccessMode::Shared));
@@ -98,7 +98,7 @@ async fn an_address_that_fails_at_once_does_not_end_the_attempt_at_a_slow_one() 
     });
     let listener = listening.listen(1).unwrap();
     let slow = listener.local_addr().unwrap();
-    // While its queue is full, the kernel does not answer.
+    // The kernel ignores connection attempts while the accept queue is full.
     let mut streams = Vec::new();
     while let Ok(stream) = timeout(Duration::from_millis(300), TcpStream::connect(slow)).await {
         streams.push(stream.unwrap());
@@ -137,10 +137,10 @@ async fn what_does_not_answer_or_is_no_pulsar_is_named() {
         () = answer => unreachable!(),
     };
     let error = error.to_string();
-    assert!(error.contains("really Pulsar's binary port") && error.contains("wants a login first"), "{error}");
+    assert!(error.contains("this is Pulsar's binary port") && error.contains("captive portal"), "{error}");
     drop(listener);
     let error = connector.connect(&address, None).await.err().unwrap();
-    assert!(error.to_string().contains("check that Pulsar runs there"), "{error}");
+    assert!(error.to_string().contains("check that Pulsar is running there"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,5 @@
-//! An entry of a topic: one message or a batch, compressed or not. Unpacking has limits, because 33 kB of zstd can hold gigabytes. [pure]
+//! Unpacks a topic entry (a single message or a batch, optionally compressed) into messages. Size limits apply, because
+//! 33 kB of zstd can expand to gigabytes. [pure]
 
 use std::io::Read as _;
 
@@ -6,10 +7,9 @@ use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use pulsar::message::proto::{CompressionType, MessageMetadata, SingleMessageMetadata};
 
-/// A message, or a batch as it is stored in its topic.
+/// A single message or a batch, as stored in a Pulsar topic.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Payload {
-    /// The metadata that its producer has written.
     pub metadata: MessageMetadata,
     /// The message's bytes; for a batch, the metadata and bytes of all its messages. Both may be compressed.
     pub data: Bytes,
@@ -26,22 +26,20 @@ pub struct Limits {
     pub metadata_bytes: usize,
 }
 
-/// Why an entry cannot be read.
+/// The reason why a topic entry cannot be unpacked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
-    /// The entry is larger than the limit.
-    #[error("it has {bytes} bytes; at most {max} are taken")]
+    #[error("the entry has {bytes} bytes, the limit is {max}")]
     TooLarge {
-        /// Its size, or the size after decompression that it claims to have.
+        /// The entry's size, or its declared size after decompression.
         bytes: usize,
-        /// The limit.
         max: usize,
     },
-    /// Sizes or encoding are invalid.
+    /// The entry has inconsistent sizes or an invalid encoding.
     #[error("{0}")]
     Damaged(String),
-    /// It was damaged on its way, or its producer has sent a wrong checksum.
-    #[error("its checksum is wrong")]
+    /// The entry was corrupted in transit, or its producer sent a wrong checksum.
+    #[error("the entry's checksum is wrong")]
     Checksum,
     /// The entry uses a feature that Tidegate does not support.
     #[error("{0}")]
@@ -49,7 +47,7 @@ pub enum Unreadable {
 }
 
 impl Unreadable {
-    /// A stable code for programs that read the error.
+    /// Returns a stable, machine-readable code for the error.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::TooLarge { .. } => "too-large",
@@ -81,14 +79,14 @@ impl Payload {
         let too_large = |bytes| Unreadable::TooLarge { bytes, max: limits.bytes };
         if self.is_chunk() {
             let whole = self.metadata.total_chunk_msg_size.and_then(|size| usize::try_from(size).ok());
-            let unsupported = "it was sent in chunks; switch chunking off at its producer";
+            let unsupported = "the message was sent in chunks; disable chunking in its producer";
             return Err(match whole.filter(|bytes| *bytes > limits.bytes) {
                 Some(bytes) => too_large(bytes),
                 None => Unreadable::Unsupported(unsupported.to_owned()),
             });
         }
         if self.is_opaque() {
-            return Err(Unreadable::Unsupported("it is encrypted; switch encryption off at its producer".to_owned()));
+            return Err(Unreadable::Unsupported("the message is encrypted; disable encryption in its producer".to_owned()));
         }
         let claimed = self.metadata.uncompressed_size.unwrap_or(0) as usize;
         if claimed > limits.bytes {
@@ -109,46 +107,46 @@ impl Payload {
 
 fn decompress(metadata: &MessageMetadata, data: Bytes) -> Result<Bytes, Unreadable> {
     let size = metadata.uncompressed_size.unwrap_or(0) as usize;
-    let failed = |e: std::io::Error| Unreadable::Damaged(format!("it cannot be decompressed: {e}"));
+    let failed = |e: std::io::Error| Unreadable::Damaged(format!("the entry cannot be decompressed: {e}"));
     let plain = match CompressionType::try_from(metadata.compression.unwrap_or(0)).map_err(Unreadable::damaged)? {
         CompressionType::None => return Ok(data),
-        // Pulsar's LZ4 is the bare block; the size is in the metadata.
+        // Pulsar uses the raw LZ4 block format; the uncompressed size is in the metadata.
         CompressionType::Lz4 => {
-            let size = i32::try_from(size).unwrap_or(i32::MAX); // the caller has compared it with the limit
+            let size = i32::try_from(size).unwrap_or(i32::MAX); // already checked against the limit
             lz4::block::decompress(&data, Some(size)).map_err(failed)?
         }
         CompressionType::Zstd => zstd::bulk::decompress(&data, size).map_err(failed)?,
         CompressionType::Zlib => {
             let mut plain = Vec::with_capacity(size);
-            let one_more = size as u64 + 1; // shows that it is larger than it claims
+            let one_more = size as u64 + 1; // detects data beyond the declared size
             flate2::read::ZlibDecoder::new(&data[..]).take(one_more).read_to_end(&mut plain).map_err(failed)?;
             plain
         }
         CompressionType::Snappy => {
-            let unsupported = "it is compressed with Snappy; use none, LZ4, Zlib or Zstd at its producer";
+            let unsupported = "the entry is compressed with Snappy; configure its producer to use LZ4, Zlib, Zstd or no compression";
             return Err(Unreadable::Unsupported(unsupported.to_owned()));
         }
     };
     if plain.len() != size {
-        return Err(Unreadable::damaged("its size after decompression is not what it says"));
+        return Err(Unreadable::damaged("the entry's size after decompression differs from its declared size"));
     }
     Ok(plain.into())
 }
 
-/// Splits a batch: (metadata size · metadata · data) for each message.
+/// Splits a batch into messages. Each is encoded as metadata size, metadata and data.
 fn split(batch: &MessageMetadata, count: i32, mut data: Bytes, limits: &Limits) -> Result<Vec<Payload>, Unreadable> {
     if !(1..=limits.messages).contains(&count) {
         let max = limits.messages;
-        let says = format!("it says that it is a batch of {count} messages; 1 to {max} are taken");
+        let says = format!("the entry declares a batch of {count} messages, the allowed range is 1 to {max}");
         return Err(Unreadable::Unsupported(says));
     }
-    let cut_off = || Unreadable::damaged("its batch ends before its messages do");
+    let cut_off = || Unreadable::damaged("the batch ends before its last message");
     let (mut messages, mut metadata_left) = (Vec::new(), limits.metadata_bytes);
     for _ in 0..count {
         let single = take_sized(&mut data).ok_or_else(cut_off)?;
         metadata_left = metadata_left.checked_sub(single.len()).ok_or_else(|| {
             let max = limits.metadata_bytes;
-            Unreadable::Unsupported(format!("the metadata of its messages has more than {max} bytes"))
+            Unreadable::Unsupported(format!("the metadata of the batch's messages exceeds {max} bytes"))
         })?;
         let single = SingleMessageMetadata::decode(&single[..]).map_err(Unreadable::damaged)?;
         let size = usize::try_from(single.payload_size).ok().filter(|size| *size <= data.len()).ok_or_else(cut_off)?;
@@ -160,7 +158,8 @@ fn split(batch: &MessageMetadata, count: i32, mut data: Bytes, limits: &Limits) 
     Ok(messages)
 }
 
-/// Copies only numbers from the batch's metadata: it can have megabytes, and a batch can have 100,000 messages.
+/// Builds the metadata of one message in a batch. Copies only numbers from the batch's metadata, which can be megabytes
+/// in size for a batch of up to 100,000 messages.
 fn of_one(batch: &MessageMetadata, single: SingleMessageMetadata) -> MessageMetadata {
     MessageMetadata {
         properties: single.properties,
@@ -173,7 +172,7 @@ fn of_one(batch: &MessageMetadata, single: SingleMessageMetadata) -> MessageMeta
     }
 }
 
-/// Removes a u32 size and that many bytes from the front; `None` if there are fewer.
+/// Splits a field with a `u32` length prefix off the front of `from`. Returns `None` if the field is incomplete.
 pub(super) fn take_sized(from: &mut Bytes) -> Option<Bytes> {
     let size = u32::from_be_bytes(*from.first_chunk()?) as usize;
     if from.len() - 4 < size {

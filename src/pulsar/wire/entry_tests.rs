@@ -1,4 +1,4 @@
-//! Batches and compressed messages, with honest and with false numbers.
+//! Tests batches and compressed messages with correct and forged sizes and counts.
 
 use pulsar::message::proto::EncryptionKeys;
 

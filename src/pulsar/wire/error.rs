@@ -1,5 +1,5 @@
-//! Why there is no connection, or a broker does not do what it is asked, in words, with the way out; and the class that
-//! the metrics count. Every one of them is retried for ever: whatever is mended is found by the next attempt.
+//! Errors of Pulsar connections and requests, with remedies for the operator and a class for metrics. Callers retry all
+//! of them indefinitely, so the next attempt picks up any fix.
 
 use std::time::Duration;
 
@@ -9,192 +9,161 @@ use super::frame::WireError;
 use crate::credentials::CredentialsError;
 use tidegate_common::security::tls::TlsError;
 
-/// Why a link is down.
+/// A failure to connect to Pulsar or to complete a request.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// The service URL cannot be read.
     #[error(
-        "{url:?} is not a service URL ({reason}); write pulsar://host:6650 or pulsar+ssl://host:6651 in uplink.pulsar"
+        "{url:?} is not a service URL ({reason}); set uplink.pulsar to pulsar://host:6650 or pulsar+ssl://host:6651"
     )]
     Url {
-        /// As written.
         url: String,
-        /// What is wrong.
         reason: &'static str,
     },
-    /// The host's name has no address.
     #[error("cannot find the address of {host}: {reason}; check uplink.pulsar and this machine's DNS")]
     Dns {
-        /// The host.
         host: String,
-        /// What the resolver said.
         reason: String,
     },
-    /// Nobody answers there.
-    #[error("cannot connect to {broker}: {reason}; check that Pulsar runs there and that the network lets us through")]
+    #[error("cannot connect to {broker}: {reason}; check that Pulsar is running there and that no firewall blocks the \
+         connection")]
     Connect {
-        /// Host and port.
         broker: String,
-        /// What the system said.
         reason: std::io::Error,
     },
-    /// A lookup leads where nobody answers.
+    /// The broker that a topic lookup returned is unreachable.
     #[error(
-        "{broker}, which the cluster names for the topic, is out of reach: {reason}; if it lives, only its neighbours know \
-         it by that address: set advertisedAddress in its broker.conf to one that gateways reach, or name Pulsar's proxy in \
-         uplink.pulsar"
+        "the topic's broker {broker} is unreachable: {reason}; if it is running, set advertisedAddress in its \
+         broker.conf to an address that gateways can reach, or set uplink.pulsar to Pulsar's proxy"
     )]
     Owner {
-        /// Its host, with its port if that was tried.
+        /// The broker's host, with the port unless the DNS lookup failed.
         broker: String,
-        /// What happened.
         reason: String,
     },
-    /// No secure connection.
-    #[error("no TLS connection to {broker}: {reason}; {advice}")]
+    #[error("TLS handshake with {broker} failed: {reason}; {advice}")]
     Tls {
-        /// Host and port.
         broker: String,
-        /// What TLS said.
         reason: std::io::Error,
-        /// The way out.
         advice: &'static str,
     },
-    /// The files for TLS are unfit.
+    /// A CA certificate, client certificate or key cannot be loaded.
     #[error("{0}; check uplink.ca_file")]
     Trust(#[from] TlsError),
-    /// No token to show.
+    /// The token cannot be loaded.
     #[error("{0}; check uplink.{key}", key = .0.key())]
     Credentials(#[from] CredentialsError),
-    /// A step took too long.
-    #[error("{broker}: {step} took longer than {} ms", limit.as_millis())]
+    #[error("timeout at broker {broker}: {step} took longer than {} ms", limit.as_millis())]
     Slow {
-        /// Host and port.
         broker: String,
-        /// What was waited for.
+        /// The operation that timed out, such as "connecting".
         step: &'static str,
-        /// How long.
         limit: Duration,
     },
-    /// The other end closed the connection, or the system did.
+    /// The peer or the operating system closed the connection.
     #[error("connection to {broker} lost: {reason}")]
     Lost {
-        /// Host and port.
         broker: String,
-        /// What the system said.
         reason: String,
     },
-    /// Nothing is heard any more.
-    #[error("{broker} has said nothing for {} s; the connection is given up", silence.as_secs())]
+    #[error("received nothing from {broker} for {} s; closing the connection", silence.as_secs())]
     Silent {
-        /// Host and port.
         broker: String,
-        /// For how long.
         silence: Duration,
     },
-    /// What arrives is not Pulsar's protocol.
+    /// The received bytes do not follow Pulsar's binary protocol.
     #[error(
-        "{broker}: {reason}; is this really Pulsar's binary port (usually 6650, TLS 6651)? A network that wants a login \
-         first answers like this as well"
+        "invalid response from {broker}: {reason}; check that this is Pulsar's binary port (usually 6650, TLS 6651) \
+         and that no captive portal intercepts the connection"
     )]
     Protocol {
-        /// Host and port.
         broker: String,
-        /// What is wrong.
         reason: String,
     },
-    /// The broker refused a request.
-    #[error("{broker} refused {what}: {message} ({code:?}){}", advice(*code, message))]
+    #[error("broker {broker} refused {what}: {message} ({code:?}){}", advice(*code, message))]
     Refused {
-        /// Host and port.
         broker: String,
-        /// What we asked for.
+        /// The subject of the request, such as "the connection".
         what: String,
-        /// Pulsar's code.
         code: ServerError,
-        /// Its words.
+        /// The first line of the broker's error message.
         message: String,
     },
-    /// The broker closed what we had opened: the topic moves, or was deleted or terminated.
-    #[error("{broker} closed the {what} of {topic}: the topic moves to another broker, or was unloaded or deleted")]
+    /// The broker closed our producer or consumer because the topic is moving, or was deleted or terminated.
+    #[error("{broker} closed the {what} of {topic}: the topic is moving to another broker, or was unloaded or deleted")]
     Closed {
-        /// Host and port.
         broker: String,
-        /// "producer" or "consumer".
+        /// Either "producer" or "consumer".
         what: &'static str,
-        /// The topic.
         topic: String,
     },
-    /// A cluster that nothing is assigned from.
+    /// The cluster holds no assignment for this gateway, so it may be the wrong cluster.
     #[error(
-        "{broker}: the inbox there holds no assignment of this gateway: either this is another cluster, which \
-         uplink.pulsar must not name, or what was assigned is lost there: assign it anew"
+        "the inbox on {broker} holds no assignment for this gateway; correct uplink.pulsar if this is the wrong \
+         cluster, or repeat the assignment if the cluster lost it"
     )]
     NotOurs {
-        /// Host and port.
         broker: String,
     },
-    /// Lookup sends us in circles.
     #[error("lookup of {topic} was redirected more than {limit} times; check the brokers' advertised addresses")]
     Redirects {
-        /// The topic.
         topic: String,
-        /// The limit.
         limit: usize,
     },
 }
 
-/// Whether `words` tell of a limit that is reached. Brokers refuse that with the same codes as a name that somebody else has (4.0.7,
-/// `AbstractTopic`).
+/// Returns whether a broker's error message reports a reached limit. Brokers use the same error codes for that as for a
+/// name that is already in use (Pulsar 4.0.7, `AbstractTopic`).
 pub fn is_limit(words: &str) -> bool {
     words.contains("reached max")
 }
 
-/// What an operator does about a refusal with these `words`.
+/// Returns the remedy for a broker error, starting with "; ", or an empty string if there is none.
 fn advice(code: ServerError, words: &str) -> &'static str {
     use ServerError as E;
     match code {
         E::ProducerBusy | E::ConsumerBusy if is_limit(words) => {
-            "; raise maxProducersPerTopic or maxConsumersPerTopic (broker.conf, or the policies of topic and namespace); \
-             where gateways share an address, maxSameAddressProducersPerTopic or maxSameAddressConsumersPerTopic"
+            "; raise maxProducersPerTopic or maxConsumersPerTopic (broker.conf, or the topic and namespace \
+             policies), or, if gateways share an address, maxSameAddressProducersPerTopic or \
+             maxSameAddressConsumersPerTopic"
         }
         E::NotAllowedError if words.contains("number of connections") => {
-            "; raise brokerMaxConnections in broker.conf, or brokerMaxConnectionsPerIp where gateways share an address"
+            "; raise brokerMaxConnections in broker.conf, or brokerMaxConnectionsPerIp if gateways share an address"
         }
         E::MetadataError if words.contains("ncryption is required") || words.contains("must be encrypted") => {
-            "; gateways do not encrypt messages: `pulsar-admin namespaces set-encryption-required --disable`"
+            "; gateways do not encrypt messages, so run `pulsar-admin namespaces set-encryption-required --disable`"
         }
         E::IncompatibleSchema => {
-            "; events have no schema: `pulsar-admin namespaces set-schema-validation-enforce --disable`"
+            "; events have no schema, so run `pulsar-admin namespaces set-schema-validation-enforce --disable`"
         }
         E::TopicNotFound | E::MetadataError => "; if the topic does not exist, run `tidegate provision`",
         E::AuthenticationError => {
-            "; check uplink.token, uplink.token_file or uplink.certificate_file: missing, expired or of another cluster"
+            "; check uplink.token, uplink.token_file or uplink.certificate_file: the credentials are missing, \
+             expired or for another cluster"
         }
-        E::AuthorizationError => "; the token's role may not do that here: grant it (docs/security.md)",
+        E::AuthorizationError => "; grant the missing permission to the token's role (docs/security.md)",
         E::ProducerBusy => {
-            "; another process uses this gateway's identity (a copied disk?), or our own earlier connection is not yet \
-             found dead: then it passes within seconds"
+            "; another process uses this gateway's identity (a copied disk?), or the broker has not dropped our \
+             previous connection yet, which takes a few seconds"
         }
         E::ConsumerBusy => {
-            "; another process reads as this gateway (a copied disk?), or our own earlier connection is not yet found \
-             dead: then it passes within seconds"
+            "; another process consumes with this gateway's identity (a copied disk?), or the broker has not dropped \
+             our previous connection yet, which takes a few seconds"
         }
         E::ProducerBlockedQuotaExceededError | E::ProducerBlockedQuotaExceededException => {
-            "; the topic's backlog quota is used up: a subscription does not consume"
+            "; the topic's backlog quota is exceeded: check for a subscription that is not consuming"
         }
-        E::ServiceNotReady | E::PersistenceError | E::UnknownError => "; the broker is not ready: this usually passes",
+        E::ServiceNotReady | E::PersistenceError | E::UnknownError => "; the broker is not ready, which is usually temporary",
         E::NotAllowedError => "; see the policies of the topic and its namespace (maxMessageSize)",
         E::TopicTerminatedError => {
             "; the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate provision`"
         }
-        E::TooManyRequests => "; the broker is overloaded: this usually passes",
+        E::TooManyRequests => "; the broker is overloaded, which is usually temporary",
         _ => "",
     }
 }
 
 impl LinkError {
-    /// For the metrics' label.
+    /// Returns the error's class, for use as a metric label.
     pub fn class(&self) -> &'static str {
         use ServerError as E;
         match self {
@@ -216,7 +185,8 @@ impl LinkError {
         }
     }
 
-    /// The same, of a connection to an address that a lookup has given, and no configuration.
+    /// Converts DNS, connect and timeout errors into [`Self::OwnerUnreachable`]. Use it if the address came from a
+    /// lookup instead of the configuration.
     pub fn of_owner(self) -> Self {
         match self {
             Self::Dns { host, reason } => Self::Owner { broker: host, reason },
@@ -228,7 +198,6 @@ impl LinkError {
         }
     }
 
-    /// Bytes from `broker` that make no sense.
     pub fn protocol(broker: &str, error: WireError) -> Self {
         Self::Protocol { broker: broker.to_owned(), reason: error.to_string() }
     }
@@ -238,7 +207,7 @@ impl LinkError {
 mod tests {
     use super::*;
 
-    /// The words are those of a 4.0.7 broker.
+    /// The error texts come from a Pulsar 4.0.7 broker.
     #[test]
     fn who_is_refused_for_a_limit_or_a_policy_is_not_sent_to_change_something_else() {
         use ServerError as E;

@@ -1,10 +1,10 @@
-//! Pulsar's frames: commands and messages, written and read. [pure]
+//! Encodes and decodes the frames of Pulsar's binary protocol. [pure]
 //!
 //! ```text
 //! command:  size u32 · command size u32 · command
 //! message:  … · 0x0e01 · CRC-32C u32 · metadata size u32 · metadata · payload     (the CRC covers what follows it)
 //! ```
-//! All sizes are big-endian; the first does not count itself.
+//! All sizes are big-endian. The first size does not include its own four bytes.
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -14,53 +14,50 @@ use pulsar::message::proto::{BaseCommand, CommandMessage, CommandSend, MessageMe
 use super::entry::{Payload, Unreadable, take_sized};
 use tidegate_common::sys::crc32c::CRC32C;
 
-/// Largest frame on a connection without consumers. The longest commands carry an error message.
+/// Maximum frame size in bytes on a connection without consumers. The longest commands carry an error message.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
 
-/// Largest command, and largest metadata, in the frame of an entry. The command has some 50 bytes; the metadata holds names and properties.
+/// Maximum size in bytes of the command, and of the metadata, in an entry's frame. The command takes about 50 bytes;
+/// the metadata holds names and properties.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// A larger frame shows that the other end does not speak Pulsar's protocol, because nobody sets `maxMessageSize` so high.
+/// Frames above this size in bytes indicate that the peer is not Pulsar. No realistic `maxMessageSize` is this high.
 const FRAME_BYTES_SANE: usize = 1 << 30;
 
-/// What stands before a message's checksum.
+/// The magic number that precedes a message's checksum.
 const MAGIC_CRC32C: u16 = 0x0e01;
 
-/// The field of a message's metadata that says how many messages it is a batch of (PulsarApi.proto, `num_messages_in_batch`).
+/// Protobuf field number of `num_messages_in_batch` in a message's metadata (PulsarApi.proto).
 const BATCH_SIZE: u32 = 11;
 
-/// Bytes that are not Pulsar's protocol.
 #[derive(Debug, thiserror::Error)]
 #[error("not Pulsar's protocol: {0}")]
 pub struct WireError(pub String);
 
-/// What a message says of its sender.
+/// The producer's identity and publish time for an outgoing message.
 #[derive(Clone, Copy, Debug)]
 pub struct Sender<'a> {
-    /// Number of the producer on its connection.
+    /// The producer's ID, unique within its connection.
     pub producer_id: u64,
-    /// Its name.
     pub name: &'a str,
-    /// Now, ms since 1970.
+    /// Milliseconds since the Unix epoch.
     pub publish_time_ms: u64,
 }
 
-/// Appends a command's frame.
+/// Encodes `command` as a frame and appends it to `out`.
 pub fn command(out: &mut BytesMut, command: &BaseCommand) {
     let size = command.encoded_len();
     out.reserve(size + 8);
     out.put_u32(size as u32 + 4); // commands we send are far below 4 GiB
     out.put_u32(size as u32);
-    // BytesMut grows, so there is always room.
+    // Encoding cannot fail, because `BytesMut` grows as needed.
     let _ = command.encode(out);
 }
 
-/// One frame.
+/// A decoded frame from a broker: a command, or an entry for a consumer.
 #[derive(Debug)]
 pub enum Frame {
-    /// A command.
     Command(Box<BaseCommand>),
-    /// An entry for a consumer.
     Entry(Box<Entry>),
 }
 
@@ -71,7 +68,7 @@ pub struct Entry {
     pub to: CommandMessage,
     /// Number of permits that the broker counts for this entry ([`permits`](super::permits)); `None` if it cannot be read.
     pub counted: Option<i32>,
-    /// The content, or the reason why it cannot be read.
+    /// The entry's content, or the error that made it unreadable.
     pub payload: Result<Payload, Unreadable>,
 }
 
@@ -85,7 +82,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Accepts entries of up to `bytes_max` bytes.
+    /// Creates a decoder that accepts entries of up to `bytes_max` bytes.
     pub fn with_entries(bytes_max: usize) -> Self {
         Self { entry_bytes_max: Some(bytes_max), skip: 0 }
     }
@@ -100,7 +97,7 @@ impl Frames {
         size.map_or(0, |size| (size + 4).saturating_sub(input.len()))
     }
 
-    /// Removes the next frame from `input`; `None` if more bytes are needed.
+    /// Removes the next frame from `input` and decodes it. Returns `None` if more bytes are needed.
     pub fn next(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, WireError> {
         let gone = self.skip.min(input.len());
         input.advance(gone);
@@ -160,7 +157,8 @@ impl Frames {
     }
 }
 
-/// Reads what follows the command: metadata and payload. Brokers accept messages without a checksum, and pass them on unchanged.
+/// Decodes the metadata and payload that follow the command. The checksum is optional: brokers accept messages without
+/// one and forward them unchanged.
 fn read_message(mut rest: Bytes) -> (Option<i32>, Result<Payload, Unreadable>) {
     let mut is_sound = true;
     if rest.get(..2) == Some(&MAGIC_CRC32C.to_be_bytes()[..]) && rest.len() >= 6 {
@@ -169,7 +167,7 @@ fn read_message(mut rest: Bytes) -> (Option<i32>, Result<Payload, Unreadable>) {
         is_sound = CRC32C.checksum(&rest) == sum;
     }
     let Some(metadata) = take_sized(&mut rest) else {
-        return (None, Err(Unreadable::Damaged("its metadata is longer than its frame".to_owned())));
+        return (None, Err(Unreadable::Damaged("the entry's metadata is longer than its frame".to_owned())));
     };
     if !is_sound {
         return (Some(batch_size(&metadata)), Err(Unreadable::Checksum));
@@ -178,7 +176,7 @@ fn read_message(mut rest: Bytes) -> (Option<i32>, Result<Payload, Unreadable>) {
         Ok(metadata) => (Some(metadata.num_messages_in_batch.unwrap_or(1)), Ok(Payload { metadata, data: rest })),
         // A key or a property may not be UTF-8, which proto2 clients and brokers do not check.
         Err(e) => {
-            (Some(batch_size(&metadata)), Err(Unreadable::Damaged(format!("its metadata cannot be decoded: {e}"))))
+            (Some(batch_size(&metadata)), Err(Unreadable::Damaged(format!("the entry's metadata cannot be decoded: {e}"))))
         }
     }
 }
@@ -204,7 +202,7 @@ fn batch_size(mut metadata: &[u8]) -> i32 {
     size
 }
 
-/// Appends the frame of an entry as a broker sends it to the consumer that `to` names.
+/// Appends an entry's frame, encoded as a broker would send it to the consumer in `to`.
 #[cfg(any(test, feature = "testing"))]
 pub fn entry(out: &mut BytesMut, to: CommandMessage, metadata: &[u8], data: &[u8]) {
     let start = out.len();
@@ -218,7 +216,7 @@ pub fn entry(out: &mut BytesMut, to: CommandMessage, metadata: &[u8], data: &[u8
     out[start..start + 4].copy_from_slice(&size.to_be_bytes());
 }
 
-/// Removes the next command from `input`; `None` if more bytes are needed.
+/// Removes the next command from `input` and decodes it. Returns `None` if more bytes are needed.
 #[cfg(any(test, feature = "testing"))]
 pub fn next_command(input: &mut BytesMut) -> Result<Option<BaseCommand>, WireError> {
     Ok(Frames::default().next(input)?.map(|frame| match frame {
@@ -228,7 +226,7 @@ pub fn next_command(input: &mut BytesMut) -> Result<Option<BaseCommand>, WireErr
 }
 
 impl Sender<'_> {
-    /// A message's metadata: this sender, its number, its time.
+    /// Returns message metadata with the producer name, `sequence_id` and the publish time.
     pub fn metadata(&self, sequence_id: u64) -> MessageMetadata {
         MessageMetadata {
             producer_name: self.name.to_owned(),
@@ -239,8 +237,8 @@ impl Sender<'_> {
     }
 }
 
-/// Appends a message's frame around the metadata that `write` appends and the payload that it returns. Returns the message's
-/// size as a topic's `maxMessageSize` counts it: all that follows the command.
+/// Appends a SEND frame to `out`. `write` appends the metadata and returns the payload. Returns the size that counts
+/// against the topic's `maxMessageSize`, which is everything after the command.
 pub fn message<'a>(out: &mut BytesMut, send: CommandSend, write: impl FnOnce(&mut BytesMut) -> &'a [u8]) -> usize {
     let base = BaseCommand { r#type: base_command::Type::Send as i32, send: Some(send), ..BaseCommand::default() };
     let start = out.len();

@@ -1,4 +1,4 @@
-//! Frames come out whole, however the bytes are cut, and large ones leave nothing behind.
+//! Tests that frames are decoded under any fragmentation and that large frames leave no memory allocated.
 
 use proptest::prelude::*;
 use pulsar::message::proto::{CommandPing, MessageIdData};
@@ -7,14 +7,14 @@ use super::*;
 
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 
-/// Reads as a connection without consumers does.
+/// Read size of a connection without consumers.
 const READ_BYTES: usize = 2 << 10;
 
 fn metadata() -> MessageMetadata {
     Sender { producer_id: 1, name: "other", publish_time_ms: 7 }.metadata(1)
 }
 
-/// Reads as a connection with consumers does.
+/// Returns the frame decoder of a connection with consumers.
 fn frames() -> Frames {
     Frames::with_entries(ENTRY_BYTES_MAX)
 }
@@ -27,14 +27,14 @@ fn delivered(entry_id: u64, metadata: &[u8], data: &[u8]) -> BytesMut {
     out
 }
 
-/// The same with a key of these bytes, which need not be text.
+/// Encodes an entry with partition key `key`, which need not be UTF-8.
 fn with_key(key: &[u8]) -> BytesMut {
     let metadata = MessageMetadata { partition_key: Some("?".repeat(key.len())), ..metadata() }.encode_to_vec();
     let at = metadata.iter().position(|byte| *byte == b'?').unwrap();
     delivered(5, &[&metadata[..at], key, &metadata[at + key.len()..]].concat(), b"data")
 }
 
-/// A message whose producer has sent no checksum, which brokers take and hand on.
+/// Removes the checksum from a message. Brokers accept and forward messages without one.
 fn without_checksum(message: &[u8]) -> BytesMut {
     let at = 8 + u32::from_be_bytes(message[4..8].try_into().unwrap()) as usize;
     let mut bytes = BytesMut::from(&[&message[..at], &message[at + 6..]].concat()[..]);
@@ -50,7 +50,7 @@ fn next_entry(input: &mut BytesMut) -> Option<Entry> {
     }
 }
 
-/// What is seen of `bytes` when they come in pieces of these sizes; at most `held` bytes are held meanwhile.
+/// Decodes `bytes` in pieces of the given sizes. Returns the frames and the peak number of buffered bytes.
 fn seen(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, usize) {
     let (mut frames, mut input, mut seen, mut held) = (frames(), BytesMut::new(), Vec::new(), 0);
     let (mut rest, mut pieces) = (bytes, pieces.iter().cycle());
@@ -93,7 +93,7 @@ proptest! {
             command(&mut bytes, &ping);
             expected.push(format!("command {}", ping.r#type));
         }
-        // Single bytes of megabytes would take too long.
+        // Feeding megabytes one byte at a time would take too long.
         let pieces = if bytes.len() > 10_000 { vec![pieces[0].max(1000), 70_000] } else { pieces };
         let (seen, held) = seen(&bytes, &pieces);
         prop_assert_eq!(seen, expected);
@@ -107,7 +107,7 @@ proptest! {
     fn nothing_a_broker_sends_breaks_the_reader(bytes in prop::collection::vec(any::<u8>(), 0..300), whole in any::<bool>()) {
         for mut frames in [frames(), Frames::default()] {
             let mut input = BytesMut::new();
-            // Half of them with a first size that fits, so that what is behind it is looked at.
+            // Half of the inputs get a valid size prefix, so that the rest is parsed.
             if whole {
                 input.extend_from_slice(&(bytes.len() as u32).to_be_bytes());
             }

@@ -1,65 +1,62 @@
-//! Decides whether a connection is alive: after some silence a ping is due, and without an answer the connection is closed. [pure]
+//! Detects dead connections: sends a ping after a period of silence, and closes the connection if no response
+//! arrives. [pure]
 
 use std::time::{Duration, Instant};
 
-/// The state of one connection.
+/// Tracks the last incoming bytes and the outstanding ping of one connection.
 #[derive(Clone, Copy, Debug)]
 pub struct KeepAlive {
     received: Instant,
     pinged: Option<Instant>,
 }
 
-/// What to do now.
+/// The action that [`KeepAlive::check`] requires from its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// Nothing.
     Alive,
-    /// Send a ping. The state already counts it as sent.
+    /// The caller must send a ping, which is already recorded as sent.
     Ping,
-    /// Close the connection: nothing has arrived for this long.
+    /// The caller must close the connection. Contains the time since bytes were last received.
     Dead(Duration),
 }
 
 impl KeepAlive {
-    /// The state of a connection that was just opened.
     pub fn new(now: Instant) -> Self {
         Self { received: now, pinged: None }
     }
 
-    /// Notes that bytes arrived.
+    /// Records that bytes were received from the peer.
     pub fn received(&mut self, now: Instant) {
         self.received = now;
     }
 
-    /// When bytes arrived last.
     pub fn last_received(&self) -> Instant {
         self.received
     }
 
-    /// Notes that the other machine has accepted bytes. That counts as bytes that arrived `ping_after` ago: a ping is due, but the connection
-    /// is not closed yet.
+    /// Records that the peer accepted outgoing bytes. This counts as if bytes had been received `ping_after` ago: a
+    /// ping is due, but the connection stays open.
     pub fn sent(&mut self, now: Instant, ping_after: Duration) {
         if now.saturating_duration_since(self.received) > ping_after {
             self.received = now - ping_after;
         }
     }
 
-    /// Notes that a ping was sent.
     pub fn ping(&mut self, now: Instant) {
         self.pinged = Some(now);
     }
 
-    /// Whether a ping has no answer yet.
+    /// Returns whether a ping is still waiting for its pong.
     pub fn is_pinged(&self) -> bool {
         self.pinged.is_some()
     }
 
-    /// Notes the answer to a ping, and returns how long it took.
+    /// Records a pong and returns the round-trip time, if a ping was outstanding.
     pub fn pong(&mut self, now: Instant) -> Option<Duration> {
         self.pinged.take().map(|sent| now.saturating_duration_since(sent))
     }
 
-    /// Returns what is due: a ping after `ping_after` of silence, the end of the connection after `silence_max`.
+    /// Returns [`Check::Ping`] after `ping_after` of silence, and [`Check::Dead`] after `silence_max`.
     pub fn check(&mut self, now: Instant, ping_after: Duration, silence_max: Duration) -> Check {
         if now < self.deadline(ping_after, silence_max) {
             return Check::Alive;
@@ -71,10 +68,10 @@ impl KeepAlive {
         Check::Ping
     }
 
-    /// When to call [`KeepAlive::check`] next.
+    /// Returns the time at which [`KeepAlive::check`] should be called next.
     pub fn deadline(&self, ping_after: Duration, silence_max: Duration) -> Instant {
         let Some(pinged) = self.pinged else { return self.received + ping_after };
-        // This machine may have slept, or was busy, before it could send a ping: that silence says nothing.
+        // If the ping was sent late because this machine was suspended or busy, extend the deadline by that delay.
         let due = self.received + ping_after;
         self.received + silence_max + pinged.saturating_duration_since(due)
     }
@@ -105,7 +102,7 @@ mod tests {
         );
         assert_eq!(check(20, false), Check::Dead(Duration::from_secs(20)));
         assert_eq!(check(21, true), Check::Alive);
-        // Nobody has looked for an hour.
+        // No check has run for an hour.
         assert_eq!(check(3621, false), Check::Ping);
         assert_eq!(check(3635, false), Check::Alive);
         assert_eq!(check(3636, false), Check::Dead(Duration::from_secs(3615)));

@@ -1,4 +1,4 @@
-//! Finding the broker of a topic. [pure]
+//! Finds the broker that owns a topic, following Pulsar's lookup redirects. [pure]
 
 use pulsar::message::proto::{
     BaseCommand, CommandLookupTopic, base_command::Type, command_lookup_topic_response::LookupType,
@@ -8,41 +8,39 @@ use super::connection::{Address, refused};
 use super::error::LinkError;
 use super::requests::unexpected;
 
-/// Most redirections of one lookup (the Java client's default).
+/// Maximum number of redirects per lookup (the Java client's default).
 const REDIRECTS_MAX: usize = 20;
 
-/// Where to connect for a topic: the address, and the broker behind it if it is a proxy.
+/// The address to connect to and, if that is a proxy, the `host:port` of the broker behind it.
 pub type Place = (Address, Option<String>);
 
-/// A lookup, which brokers may redirect.
+/// The state of one topic lookup across redirects.
 #[derive(Clone, Debug)]
 pub struct Lookup {
     topic: String,
     service: Place,
     next: Place,
-    /// The redirecting broker was certain (`authoritative` in the protocol).
+    /// The protocol's `authoritative` flag from the last redirect.
     authoritative: bool,
     redirects: usize,
 }
 
 impl Lookup {
-    /// A lookup of `topic` that starts at `service`.
     pub fn new(service: &Place, topic: &str) -> Self {
         let (service, next) = (service.clone(), service.clone());
         Self { topic: topic.to_owned(), service, next, authoritative: false, redirects: 0 }
     }
 
-    /// Where the lookup started.
     pub fn service(&self) -> &Place {
         &self.service
     }
 
-    /// The broker to ask next.
+    /// Returns the broker that the next lookup request must be sent to.
     pub fn next(&self) -> &Place {
         &self.next
     }
 
-    /// The request for that broker.
+    /// Builds the lookup request for the broker that [`Lookup::next`] returns.
     pub fn request(&self, request_id: u64) -> BaseCommand {
         BaseCommand {
             r#type: Type::Lookup as i32,
@@ -56,7 +54,7 @@ impl Lookup {
         }
     }
 
-    /// Reads the answer of `broker`: the broker that has the topic, or `None` if the lookup was redirected.
+    /// Handles the response from `broker`. Returns the topic's owner, or `None` if the lookup was redirected.
     pub fn answered(&mut self, broker: &str, answer: BaseCommand) -> Result<Option<Place>, LinkError> {
         match located(broker, &self.service, &self.topic, answer)? {
             Located::At(place) => Ok(Some(place)),
@@ -72,11 +70,10 @@ impl Lookup {
     }
 }
 
-/// What a lookup says.
 enum Located {
-    /// The topic's broker.
+    /// The broker that owns the topic.
     At(Place),
-    /// Whom to ask next, and whether by this broker's word.
+    /// The broker to query next, and the `authoritative` flag to send to it.
     Ask(Place, bool),
 }
 
@@ -89,10 +86,10 @@ fn located(broker: &str, service: &Place, topic: &str, answer: BaseCommand) -> R
     if answer.response() == LookupType::Failed {
         return Err(refused(broker, what(), answer.error.unwrap_or(0), answer.message.unwrap_or_default()));
     }
-    // Secure in, secure on: a lookup must not talk us out of TLS, whatever its addresses begin with.
+    // A lookup must never downgrade TLS to plaintext, whatever scheme the returned URL has.
     let url = if service.0.tls { &answer.broker_service_url_tls } else { &answer.broker_service_url };
     let Some(url) = url.as_deref().filter(|u| !u.is_empty()) else {
-        let reason = "the lookup names no address of the kind we use (TLS or plain)".to_owned();
+        let reason = "the lookup response has no broker URL for our transport (TLS or plaintext)".to_owned();
         return Err(LinkError::Protocol { broker: broker.to_owned(), reason });
     };
     let mut owner = Address::parse(url)?;
@@ -114,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    /// Where a topic is, as a URL, when a broker at `service` names these addresses.
+    /// Returns the topic's broker URL when a lookup at `service` yields these addresses.
     fn found(service: &str, plain: &str, tls: &str) -> Option<String> {
         let answer = CommandLookupTopicResponse {
             broker_service_url: Some(plain.to_owned()),

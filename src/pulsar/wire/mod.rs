@@ -1,12 +1,13 @@
 //! Tidegate's Pulsar client, shared by the uplink, the control link, model downloads and the cloud.
 //!
-//! A [`Connection`] leads to one broker: it writes and reads frames, answers pings, and notices when the broker is gone. A [`Cluster`] finds
-//! the broker of a topic. The other modules only encode, decode and decide: `requests`, `lookup`, `frame`, `entry`, `keep_alive`, `permits`.
+//! A [`Connection`] talks to one broker: it writes and reads frames, answers pings, and detects a dead broker. A
+//! [`Cluster`] finds the broker of a topic. The modules `requests`, `lookup`, `frame`, `entry`, `keep_alive` and
+//! `permits` contain protocol logic without I/O.
 //!
-//! Of the `pulsar` crate (6.9.1) only the message types are used, because its client
-//! - trusts public certificate authorities besides private ones, supports no client certificates and sets no sequence IDs,
-//! - starts a reader again at the earliest message after a reconnect, and reconnects an exclusive producer silently,
-//! - unpacks without a limit, and closes its connection at a message that it cannot decode, which then comes again for ever.
+//! We use only the message types of the `pulsar` crate (6.9.1), because its client
+//! - trusts public CAs in addition to private ones, supports no client certificates and sets no sequence IDs,
+//! - restarts a reader at the earliest message after a reconnect, and silently reconnects an exclusive producer,
+//! - decompresses without a limit, and disconnects at an undecodable message, which is then redelivered forever.
 
 pub mod cluster;
 pub mod connection;

@@ -1,12 +1,13 @@
-//! How many messages a broker may still send to a consumer, by the broker's own count. [pure]
+//! Computes flow permits the same way as the broker counts them. [pure]
 //!
-//! It counts an entry for as many messages as its producer says that there are, which can be any number, and its sums wrap (Pulsar 4.0.7,
-//! `Consumer.sendMessages`, `flowPermits`). Whoever counts in another way is sent nothing any more some day, without a word.
+//! The broker charges an entry as many permits as its producer declared messages, which can be any number, and its sums
+//! wrap around (Pulsar 4.0.7, `Consumer.sendMessages`, `flowPermits`). A consumer that counts differently eventually
+//! stops receiving messages, without any error.
 
-/// What to ask for, one request after the other, so that the broker's count grows by `count`: more than `i32::MAX` at a time is a negative
-/// number there, and refused.
+/// Returns the permit amounts of the FLOW requests that raise the broker's count by `count`. The broker reads an amount
+/// above `i32::MAX` as negative and rejects it.
 pub fn requests(count: i32) -> impl Iterator<Item = u32> {
-    let mut left = count.cast_unsigned(); // to grow by less than nothing it has to wrap
+    let mut left = count.cast_unsigned(); // a negative count is reached by wrapping around
     std::iter::from_fn(move || {
         let more = left.min(i32::MAX.cast_unsigned());
         left -= more;

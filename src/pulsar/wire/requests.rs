@@ -1,4 +1,4 @@
-//! Requests to brokers, and what their answers mean. [pure]
+//! Builds Pulsar requests and parses their responses. [pure]
 
 use pulsar::message::proto::{
     BaseCommand, CommandAck, CommandCloseConsumer, CommandCloseProducer, CommandConsumerStats, CommandFlow,
@@ -15,26 +15,26 @@ use super::LinkError;
 use super::connection::refused;
 use super::permits;
 
-/// Where a reader begins.
+/// The position in a topic at which a reader starts.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Start {
-    /// After the last message.
+    /// Starts after the last message in the topic.
     Latest,
-    /// With this message.
+    /// Starts at the message with this ID.
     At(MessageIdData),
-    /// With the messages of this many last seconds.
+    /// Starts at the messages published in the last given number of seconds.
     Ago(u64),
-    /// With the first message.
+    /// Starts at the oldest message in the topic.
     First,
 }
 
-/// Opens a reader: a subscription that ends with its connection.
+/// Builds the request that opens a reader, which is a non-durable subscription that ends with its connection.
 pub fn reader(topic: &str, name: String, consumer_id: u64, request_id: u64, start: Start) -> BaseCommand {
     let id = |ledger_id, entry_id| MessageIdData { ledger_id, entry_id, ..MessageIdData::default() };
-    // -1 in both, in Java's signed numbers (MessageId.earliest).
+    // MessageId.earliest: both fields are -1 in Java's signed integers.
     let first = (id(u64::MAX, u64::MAX), Some(InitialPosition::Earliest as i32));
     let ((at, initial_position), ago) = match start {
-        // The greatest id there can be (MessageId.latest).
+        // MessageId.latest: the largest possible ID.
         Start::Latest => ((id(i64::MAX as u64, i64::MAX as u64), None), None),
         Start::At(id) => ((id, None), None),
         Start::Ago(seconds) => (first, Some(seconds)),
@@ -54,12 +54,11 @@ pub fn reader(topic: &str, name: String, consumer_id: u64, request_id: u64, star
     })
 }
 
-/// Opens a consumer.
 pub fn subscribe(subscribe: CommandSubscribe) -> BaseCommand {
     BaseCommand { r#type: Type::Subscribe as i32, subscribe: Some(subscribe), ..BaseCommand::default() }
 }
 
-/// Reads the answer to [`subscribe`].
+/// Parses the response to [`subscribe`], and returns an error if the broker rejected the consumer.
 pub fn subscribed(broker: &str, topic: &str, answer: BaseCommand) -> Result<(), LinkError> {
     match (answer.error, answer.success) {
         (Some(error), _) => Err(refused(broker, format!("a consumer on {topic}"), error.error, error.message)),
@@ -68,7 +67,7 @@ pub fn subscribed(broker: &str, topic: &str, answer: BaseCommand) -> Result<(), 
     }
 }
 
-/// Opens a producer with this name.
+/// Builds the request that opens a producer with a fixed name.
 pub fn producer(topic: &str, producer_id: u64, request_id: u64, name: &str, mode: ProducerAccessMode) -> BaseCommand {
     BaseCommand {
         r#type: Type::Producer as i32,
@@ -85,17 +84,18 @@ pub fn producer(topic: &str, producer_id: u64, request_id: u64, name: &str, mode
     }
 }
 
-/// Reads the answer to [`producer`]: the highest sequence ID that the broker has stored from it.
+/// Parses the response to [`producer`]. Returns the highest sequence ID that the broker has stored from this producer,
+/// if any.
 pub fn last_sequence(broker: &str, topic: &str, answer: BaseCommand) -> Result<Option<u64>, LinkError> {
     if let Some(error) = answer.error {
         return Err(refused(broker, format!("a producer on {topic}"), error.error, error.message));
     }
     let Some(success) = answer.producer_success else { return Err(unexpected(broker)) };
-    // -1: the broker knows none. Ours begin at 1.
+    // The broker sends -1 if it has none. Our sequence IDs start at 1.
     Ok(success.last_sequence_id.and_then(|l| u64::try_from(l).ok()).filter(|l| *l > 0))
 }
 
-/// Asks how many partitions a topic has.
+/// Builds the request for a topic's partition count.
 pub fn partitions(topic: &str, request_id: u64) -> BaseCommand {
     BaseCommand {
         r#type: Type::PartitionedMetadata as i32,
@@ -108,7 +108,7 @@ pub fn partitions(topic: &str, request_id: u64) -> BaseCommand {
     }
 }
 
-/// Reads the answer to [`partitions`]; 0: the topic is not partitioned, or does not exist.
+/// Parses the response to [`partitions`]. Returns 0 if the topic is not partitioned or does not exist.
 pub fn partitions_found(broker: &str, topic: &str, answer: BaseCommand) -> Result<u32, LinkError> {
     let refused = |code, message| Err(refused(broker, format!("the partitions of {topic}"), code, message));
     if let Some(error) = answer.error {
@@ -121,7 +121,7 @@ pub fn partitions_found(broker: &str, topic: &str, answer: BaseCommand) -> Resul
     Ok(found.partitions.unwrap_or(0))
 }
 
-/// Asks for the last message of the consumer's topic.
+/// Builds the request for the ID of the last message in the consumer's topic.
 pub fn last_message(consumer_id: u64, request_id: u64) -> BaseCommand {
     BaseCommand {
         r#type: Type::GetLastMessageId as i32,
@@ -130,7 +130,8 @@ pub fn last_message(consumer_id: u64, request_id: u64) -> BaseCommand {
     }
 }
 
-/// Reads the answer to [`last_message`]; `None`: the broker cannot read that message, and so does not name it.
+/// Parses the response to [`last_message`]. Returns `None` if the broker cannot read that message and therefore returns
+/// no ID.
 pub fn last_message_found(
     broker: &str,
     topic: &str,
@@ -145,7 +146,7 @@ pub fn last_message_found(
     answer.get_last_message_id_response.map(Some).ok_or_else(|| unexpected(broker))
 }
 
-/// Asks how many messages are left for the consumer.
+/// Builds the request for a consumer's statistics, which include its backlog.
 pub fn what_is_left(consumer_id: u64, request_id: u64) -> BaseCommand {
     BaseCommand {
         r#type: Type::ConsumerStats as i32,
@@ -154,7 +155,7 @@ pub fn what_is_left(consumer_id: u64, request_id: u64) -> BaseCommand {
     }
 }
 
-/// Lets the broker send `permits` more messages.
+/// Builds a FLOW command, which allows the broker to send `permits` more messages.
 pub fn flow(consumer_id: u64, permits: u32) -> BaseCommand {
     BaseCommand {
         r#type: Type::Flow as i32,
@@ -163,12 +164,12 @@ pub fn flow(consumer_id: u64, permits: u32) -> BaseCommand {
     }
 }
 
-/// Returns the permits of an entry that the broker has counted as `count` messages.
+/// Builds the FLOW commands that restore the permits of an entry that the broker counted as `count` messages.
 pub fn give_back(consumer_id: u64, count: i32) -> impl Iterator<Item = BaseCommand> {
     permits::requests(count).map(move |permits| flow(consumer_id, permits))
 }
 
-/// Acknowledges `id`, alone or with all messages before it.
+/// Builds an individual or cumulative acknowledgment of `id`.
 pub fn ack(consumer_id: u64, how: AckType, id: MessageIdData) -> BaseCommand {
     BaseCommand {
         r#type: Type::Ack as i32,
@@ -177,7 +178,8 @@ pub fn ack(consumer_id: u64, how: AckType, id: MessageIdData) -> BaseCommand {
     }
 }
 
-/// Asks for unacknowledged messages again; for all of them if `message_ids` is empty, as it must be on exclusive and failover subscriptions.
+/// Builds the request to redeliver unacknowledged messages. An empty `message_ids` means all messages, and is required
+/// on exclusive and failover subscriptions.
 pub fn redeliver(consumer_id: u64, message_ids: Vec<MessageIdData>) -> BaseCommand {
     BaseCommand {
         r#type: Type::RedeliverUnacknowledgedMessages as i32,
@@ -190,7 +192,6 @@ pub fn redeliver(consumer_id: u64, message_ids: Vec<MessageIdData>) -> BaseComma
     }
 }
 
-/// Closes a consumer.
 pub fn close_consumer(consumer_id: u64, request_id: u64) -> BaseCommand {
     BaseCommand {
         r#type: Type::CloseConsumer as i32,
@@ -199,7 +200,7 @@ pub fn close_consumer(consumer_id: u64, request_id: u64) -> BaseCommand {
     }
 }
 
-/// Closes a producer, which frees its name.
+/// Builds the request that closes a producer and releases its name.
 pub fn close_producer(producer_id: u64, request_id: u64) -> BaseCommand {
     BaseCommand {
         r#type: Type::CloseProducer as i32,
@@ -208,17 +209,15 @@ pub fn close_producer(producer_id: u64, request_id: u64) -> BaseCommand {
     }
 }
 
-/// A ping, which the other end answers with a pong.
 pub fn ping() -> BaseCommand {
     BaseCommand { r#type: Type::Ping as i32, ping: Some(CommandPing {}), ..BaseCommand::default() }
 }
 
-/// The answer to a ping.
 pub fn pong() -> BaseCommand {
     BaseCommand { r#type: Type::Pong as i32, pong: Some(CommandPong {}), ..BaseCommand::default() }
 }
 
-/// The error for an answer that does not fit the request.
+/// Returns the error for a response whose type does not match the request.
 pub fn unexpected(broker: &str) -> LinkError {
-    LinkError::Protocol { broker: broker.to_owned(), reason: "an answer of the wrong kind".to_owned() }
+    LinkError::Protocol { broker: broker.to_owned(), reason: "the response has an unexpected type".to_owned() }
 }

@@ -1,4 +1,4 @@
-//! Counts what connections carry, as TCP has it: TLS, handshakes and answers included.
+//! Counts the bytes on Pulsar connections at the TCP level, including TLS overhead, handshakes and responses.
 
 use std::io;
 use std::pin::Pin;
@@ -9,11 +9,11 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Bytes that connections have carried, both ways. Cheap to clone.
+/// A shared counter of bytes sent and received. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Traffic(Arc<AtomicU64>);
 
-/// Who has connected is no part of how to connect.
+/// Always equal, so that traffic does not affect the comparison of connection settings.
 impl PartialEq for Traffic {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -23,23 +23,19 @@ impl PartialEq for Traffic {
 impl Eq for Traffic {}
 
 impl Traffic {
-    /// So far.
     pub fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Counts more.
     pub fn add(&self, bytes: usize) {
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
-/// A stream whose bytes are counted.
+/// A TCP stream that adds all bytes read and written to a [`ByteCounter`].
 #[derive(Debug)]
 pub struct Counted {
-    /// The stream.
     pub stream: TcpStream,
-    /// Where.
     pub traffic: Traffic,
 }
 

@@ -1,63 +1,62 @@
-//! Bytes of a segment: a header, then records, each in a frame that proves itself. [pure]
+//! Encodes and scans a journal segment: a header followed by records in checksummed frames. [pure]
 //!
 //! ```text
 //! header  magic 8 | version 4 | previous_len 4 | number 8 | salt 8 | previous 8 | void_below 8 | rewrite 8 | carried 4 | CRC 4
 //! frame   len 4 | settled 4 | CRC of the record 4 | CRC of salt, offset and the 12 bytes before 4 | record
 //! ```
-//! All numbers are little-endian, the checksums CRC-32C. The frame's own checksum is over its place in its segment and
-//! the segment's random salt: what a device sends never passes for a frame, nor does a frame of another place.
+//! All numbers are little-endian, and checksums are CRC-32C. A frame's own checksum covers its offset and the segment's
+//! random salt. Neither data from a device nor a frame from another location can therefore pass as a valid frame.
 //!
-//! `settled` says how many bytes of the segment counted as durable when the frame was written. That is how damage is told
-//! from the torn end of a power cut: what a later frame vouches for was on disk once.
+//! `settled` is the number of bytes of the segment that were durable when the frame was written. It distinguishes
+//! corruption from a torn write after a power cut: bytes below a later frame's `settled` were once on disk.
 
 use std::ops::Range;
 
 use tidegate_common::sys::crc32c::CRC32C;
 
-/// Bytes of a segment's header.
+/// Size of a segment's header, in bytes.
 pub const HEADER_LEN: usize = 64;
-/// Bytes in front of each record.
+/// Size of the frame header in front of each record, in bytes.
 pub const FRAME_LEN: usize = 16;
-/// Largest record: a message of 16 MiB, the largest body that the way in takes by default, and what is said about it.
+/// Maximum record size in bytes. Large enough for a 16 MiB message (the default limit of ingest) and its metadata.
 pub const RECORD_BYTES_MAX: usize = 32 << 20;
 
 const MAGIC: [u8; 8] = *b"TGJOURNL";
 const VERSION: u32 = 1;
 
-/// What a segment says of itself and of those before it.
+/// The header of a journal segment, which identifies the segment and links it to its predecessor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
-    /// Its number; also its name.
+    /// The segment's number, which is also its file name.
     pub number: u64,
-    /// Random.
+    /// Random value that is mixed into every frame checksum.
     pub salt: u64,
-    /// The segment whose records come before these; 0: none.
+    /// Number of the preceding segment in the log, or 0 if there is none.
     pub previous: u64,
-    /// How many bytes of it count.
+    /// Number of valid bytes in the preceding segment.
     pub previous_len: u32,
     /// Segments with lower numbers are superseded.
     pub void_below: u64,
-    /// Not 0: it belongs to a rewriting after a failure that began at this number, and counts only once a later
-    /// segment's `void_below` has reached that.
+    /// The first segment number of the post-failure rewrite that this segment belongs to, or 0. Such a segment is valid
+    /// only after a later segment's `void_below` has reached this number.
     pub rewrite: u64,
-    /// Bytes of frames after the header that were at the end of the previous segment, beyond `previous_len`. Only with all
-    /// of them does the segment count; until then they are in the previous one.
+    /// Bytes of frames after the header that were copied from the previous segment, beyond its `previous_len`. This
+    /// segment is valid only if the copy is complete; until then the originals are used.
     pub carried: u32,
 }
 
-/// Why bytes are not a header.
+/// The reason why a segment header cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoHeader {
-    /// Too short or all zero: it was being made when the machine stopped.
+    /// The header is too short or all zeros, because the machine stopped while the segment was being created.
     Blank,
-    /// The checksum or the magic is wrong.
+    /// The header's checksum or magic number is wrong.
     Damaged,
-    /// Valid, of another version.
+    /// The header is valid, but has an unsupported format version.
     Version(u32),
 }
 
 impl Header {
-    /// As on disk.
     pub fn encode(&self) -> [u8; HEADER_LEN] {
         let mut out = [0; HEADER_LEN];
         out[..8].copy_from_slice(&MAGIC);
@@ -73,7 +72,7 @@ impl Header {
         out
     }
 
-    /// From the first bytes of a file.
+    /// Decodes the header from the first bytes of a segment file.
     pub fn decode(bytes: &[u8]) -> Result<Self, NoHeader> {
         let Some(bytes) = bytes.get(..HEADER_LEN) else { return Err(NoHeader::Blank) };
         if bytes.iter().all(|b| *b == 0) {
@@ -97,7 +96,7 @@ impl Header {
     }
 }
 
-/// Adds a record to frames that are not sealed yet. It must not be longer than [`RECORD_BYTES_MAX`].
+/// Appends `record` to `frames` as an unsealed frame. The record must not exceed [`RECORD_BYTES_MAX`].
 pub fn push(frames: &mut Vec<u8>, record: &[u8]) {
     let len = u32::try_from(record.len()).unwrap_or(u32::MAX);
     frames.extend_from_slice(&len.to_le_bytes());
@@ -107,14 +106,14 @@ pub fn push(frames: &mut Vec<u8>, record: &[u8]) {
     frames.extend_from_slice(record);
 }
 
-/// A frame without a record, not sealed yet: only vouches for what is before it.
+/// Returns an unsealed frame without a record. Its only purpose is to record how much of the segment is durable.
 pub fn note() -> Vec<u8> {
     let mut frame = Vec::with_capacity(FRAME_LEN);
     push(&mut frame, &[]);
     frame
 }
 
-/// Makes whole frames valid at `offset` of the segment with this salt.
+/// Fills in `settled` and the checksum of each frame, for writing at `offset` of the segment with `salt`.
 pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
     let (mut rest, mut offset) = (frames, offset);
     while rest.len() >= FRAME_LEN {
@@ -127,7 +126,7 @@ pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
     }
 }
 
-/// How many bytes of whole frames fit in `room`, and how many frames these are.
+/// Returns the total size and the number of the leading frames that fit into `room` bytes.
 pub fn fitting(frames: &[u8], room: usize) -> (usize, u64) {
     let (mut at, mut count) = (0, 0);
     while let Some(len) = frames.get(at..at + FRAME_LEN).map(|f| FRAME_LEN + u32_at(f, 0) as usize)
@@ -139,34 +138,34 @@ pub fn fitting(frames: &[u8], room: usize) -> (usize, u64) {
     (at, count)
 }
 
-/// Bytes of the first frame.
+/// Returns the size of the first frame, including its header.
 pub fn first_len(frames: &[u8]) -> usize {
     frames.get(..FRAME_LEN).map_or(0, |f| FRAME_LEN + u32_at(f, 0) as usize).min(frames.len())
 }
 
-/// Where a segment's records end.
+/// The known end of a segment's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// At this many bytes, all of which were durable.
+    /// The records end at this offset, and all bytes before it were durable.
     At(usize),
-    /// Wherever the file ends; all of it was durable.
+    /// The records end with the file, and the whole file was durable.
     File,
-    /// It is the last segment: its end may be torn.
+    /// The segment is the last one, so it may end in a torn write.
     Torn,
 }
 
-/// What a segment holds.
+/// The records and damaged ranges that [`scan`] found in a segment.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Found {
-    /// The records' places, in order.
+    /// Byte ranges of the records, in order.
     pub records: Vec<Range<usize>>,
-    /// Bytes that were durable once and are not what was written.
+    /// Byte ranges that were once durable but are now corrupt.
     pub damage: Vec<Range<usize>>,
-    /// Up to here later frames vouch for it (for a segment that is not the last, up to its end).
+    /// The offset up to which the segment is known to have been durable. Except in the last segment, this is its end.
     pub vouched: usize,
 }
 
-/// Reads a segment, header included.
+/// Finds the records and the damaged ranges in `bytes`, which hold a whole segment including its header.
 pub fn scan(bytes: &[u8], header: &Header, end: End) -> Found {
     let limit = match end {
         End::At(len) => len.min(bytes.len()),
@@ -177,7 +176,8 @@ pub fn scan(bytes: &[u8], header: &Header, end: End) -> Found {
     let mut cut = limit;
     if end == End::Torn {
         found.vouched = walk.vouched.max(HEADER_LEN);
-        // The first bad bytes that nobody vouches for end the log: what follows them was not durable either.
+        // The log ends at the first invalid bytes that are not known to have been durable. Nothing after them was
+        // durable either.
         if let Some(torn) = walk.bad.iter().find(|b| b.end > found.vouched) {
             cut = torn.start.max(found.vouched);
         }
@@ -192,7 +192,7 @@ pub fn scan(bytes: &[u8], header: &Header, end: End) -> Found {
     found
 }
 
-/// Whether the segment's making was completed, as far as can be told from its bytes: if not, nothing of it was durable.
+/// Returns whether the segment's creation completed, judging by its bytes. If not, nothing in it was ever durable.
 pub fn is_complete(bytes: &[u8], header: &Header) -> bool {
     let end = HEADER_LEN + header.carried as usize;
     let carried = bytes.get(..end).map(|b| walk(b, header.salt));
@@ -358,7 +358,7 @@ mod tests {
             let hit = ends.iter().rposition(|e| *e <= at).unwrap();
             if cut { bytes.truncate(at) } else { bytes[at] ^= flip }
             let found = scan(&bytes, &HEADER, End::Torn);
-            // Who still vouches: any whole frame that is not the one hit.
+            // Every intact frame still attests to what was durable when it was written.
             let vouched = (0..records.len()).filter(|i| if cut { *i < hit } else { *i != hit })
                 .map(|i| settled[i]).max().unwrap_or(0);
             prop_assert_eq!(found.vouched, ends[vouched]);

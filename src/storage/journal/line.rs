@@ -1,4 +1,4 @@
-//! The time that things on disk expire on: a time line that outlives restarts and wrong clocks (see `time_line`), running.
+//! Advances the timeline (see `timeline`) while the process runs. Expiry of stored state uses this time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -7,49 +7,49 @@ use super::time_line::{Reading, Restored, TimeLine};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 
-/// Milliseconds on the line.
+/// A point or duration on the timeline, in milliseconds.
 pub type Millis = u64;
 
-/// With a record to be written, the clocks are written too if this long was not: what may be repeated of the line after a
-/// crash.
+/// Minimum interval between time samples that are written along with other records. After a crash, up to this much of
+/// the timeline may repeat.
 const CLOCK_AFTER_MS: Millis = 10_000;
 
-/// A line that is this close to the wall clock is shown as it is, so that a time does not change by the millisecond.
+/// Offsets from the wall clock below this many milliseconds are ignored, so that displayed times do not jitter.
 const SAME_MS: i64 = 60_000;
 
-/// The line of this run of the process.
+/// The timeline of the running process, driven by the monotonic clock.
 #[derive(Debug)]
 pub struct Line {
     line: TimeLine,
     born: Instant,
     clock: Clock,
-    /// When the clocks were written last, on the line.
+    /// Timeline time of the last sample that was written.
     written: AtomicU64,
 }
 
 impl Line {
-    /// Goes on from what was restored.
+    /// Resumes the timeline from the state restored from the journal.
     pub fn after(restored: &Restored, clock: &Clock) -> Self {
         let line = TimeLine::start(restored, clock.unix_ms());
         Self { line, born: Instant::now(), clock: clock.clone(), written: AtomicU64::new(0) }
     }
 
-    /// Where it is.
+    /// Returns the current time on the timeline.
     pub fn now(&self) -> Millis {
         self.line.at(u64::try_from(self.born.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// How long the process was down before this start, by the wall clock.
+    /// Returns how long the process was down before this start, according to the wall clock.
     pub fn away_ms(&self) -> Millis {
         self.line.away_ms()
     }
 
-    /// The clocks, if they are to be written beside other records.
+    /// Returns a time sample if one is due to be written along with other records.
     pub fn reading_if_due(&self) -> Option<Reading> {
         self.reading_after(CLOCK_AFTER_MS)
     }
 
-    /// The clocks, to be written, if they were not for `ms`.
+    /// Returns a time sample if none was taken in the last `ms` milliseconds. The caller must write it to the journal.
     pub fn reading_after(&self, ms: Millis) -> Option<Reading> {
         let line_ms = self.now();
         (line_ms.saturating_sub(self.written.load(Ordering::Relaxed)) >= ms).then(|| {
@@ -58,12 +58,12 @@ impl Line {
         })
     }
 
-    /// When the clocks were written last.
+    /// Returns the timeline time of the last sample that was written.
     pub fn written(&self) -> Millis {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// A point of the line as people read it, by today's clock.
+    /// Converts a point on the timeline to a timestamp for display, using the current wall clock.
     pub fn show(&self, at: Millis) -> Timestamp {
         let number = |ms: Millis| i64::try_from(ms).unwrap_or(i64::MAX);
         let ahead = self.clock.unix_ms().saturating_sub(number(self.now()));

@@ -1,4 +1,4 @@
-//! The segments as the thread sees them: which there are, where records go, what happens when the disk refuses.
+//! Manages the journal's segments for the writer thread: rotation, compaction and recovery from disk errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,57 +9,57 @@ use super::meter::Meter;
 use super::segment::{self, Segment};
 use tidegate_common::sys::files;
 
-/// Damaged segments kept for whoever wants to look into them. They come on top of the journal's total.
+/// Maximum number of damaged segments kept for inspection. They do not count toward the journal's size limit.
 const DAMAGED_MAX: usize = 2;
 
-/// A segment that is complete, or nothing more is known of.
+/// A segment that no longer receives writes, because it is complete or a write to it failed.
 #[derive(Clone, Copy, Debug)]
 pub struct Kept {
     pub(super) number: u64,
     pub(super) bytes: u64,
-    /// To be set aside instead of removed.
+    /// Whether the file is kept for inspection instead of being removed.
     pub(super) damaged: bool,
 }
 
-/// The end of the chain of segments.
+/// The last segment of the log and its valid length in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tail {
     pub(super) number: u64,
     pub(super) len: u32,
 }
 
-/// See the module.
+/// The segment files of one journal, owned by its writer thread.
 #[derive(Debug)]
 pub struct Log {
     pub(super) dir: PathBuf,
     pub(super) settings: Settings,
     pub(super) meter: Meter,
-    /// All but the open one, oldest first.
+    /// All segments except the open one, oldest first.
     pub(super) kept: Vec<Kept>,
-    /// Files that count for nothing and must be gone before a rewriting begins.
+    /// Numbers of invalid segments that must be deleted before a rewrite starts.
     pub(super) refuse: Vec<u64>,
-    /// Damaged segments set aside.
+    /// Numbers of the damaged segments that are kept for inspection.
     pub(super) aside: Vec<u64>,
     pub(super) open: Option<Segment>,
     pub(super) tail: Tail,
-    /// Frames after the tail that were found at the start and that nobody vouches for: not trusted to be on disk (a sync
-    /// may have failed before), they are written again with the first new segment.
+    /// Frames found after the tail at startup that are not known to be durable, because a sync may have failed. They
+    /// are written again into the first new segment.
     pub(super) carry: Vec<u8>,
-    /// Segments found at the start that count for nothing once the first new segment says so.
+    /// Segments found at startup that become obsolete once the first new segment is written.
     pub(super) garbage: Vec<Kept>,
     pub(super) next: u64,
     pub(super) void_below: u64,
-    /// First segment of the tidying under way.
+    /// First segment of the running compaction.
     pub(super) tidy_from: Option<u64>,
-    /// A third of the bytes that the journal may have, or of those that the disk has for it if these are less: so a
-    /// rewriting finds the space that it needs, unless others take it.
+    /// Size limit of the log in bytes: a third of the configured total, or of the available disk space if that is less.
+    /// This leaves space for a rewrite, unless other writers use it up.
     pub(super) share: u64,
-    /// Where the rewriting under way began, and the end of what was before.
+    /// The first segment of the running rewrite, and the end of the log before it.
     pub(super) rewrite: Option<(u64, Tail)>,
 }
 
 impl Log {
-    /// Writes whole frames, in as many segments as it takes.
+    /// Writes whole frames, starting new segments as needed.
     pub fn write(&mut self, mut frames: &mut [u8]) -> io::Result<()> {
         while !frames.is_empty() {
             let max = self.settings.segment_bytes_max;
@@ -86,7 +86,7 @@ impl Log {
         Ok(())
     }
 
-    /// Everything written is on disk, or counts as if it were.
+    /// Syncs the open segment if it has unsynced writes.
     pub fn sync(&mut self) -> io::Result<()> {
         match &mut self.open {
             Some(segment) if segment.unsynced() => segment.sync(&self.meter),
@@ -94,7 +94,7 @@ impl Log {
         }
     }
 
-    /// Writes down how much is durable, so that damage of it will be told from a torn end.
+    /// Writes a sync marker if needed, so that recovery can tell corruption of durable bytes from a torn write.
     pub fn note(&mut self) -> io::Result<()> {
         match &mut self.open {
             Some(segment) if segment.wants_note() => segment.note(),
@@ -102,8 +102,8 @@ impl Log {
         }
     }
 
-    /// Ends the open segment, if any, and begins the next. What was written before is durable first: the next
-    /// one's header says so.
+    /// Seals the open segment, if any, and starts the next. Syncs first, because the new header declares the earlier
+    /// bytes durable.
     fn turn_over(&mut self) -> io::Result<u64> {
         self.sync()?;
         let header = Header {
@@ -125,8 +125,8 @@ impl Log {
         Ok(header.number)
     }
 
-    /// Looks at the disk for [`Log::share`]. With each segment is often enough: what others do between is found out by a
-    /// failed write.
+    /// Recomputes [`Log::disk_limit`] from the free disk space. Once per segment is enough: if the disk fills up in
+    /// between, a write fails.
     pub fn measure(&mut self) {
         let free = files::free_bytes(&self.dir).unwrap_or(u64::MAX);
         self.share = self.settings.total_bytes_max.min(self.bytes().saturating_add(free)) / 3;
@@ -143,20 +143,21 @@ impl Log {
         }
     }
 
-    /// A tidying begins: what follows is in segments of its own.
+    /// Starts a compaction in a new segment.
     pub fn begin_tidying(&mut self) -> io::Result<()> {
         if !self.carry.is_empty() {
-            self.turn_over()?; // it is part of what is superseded
+            self.turn_over()?; // the carried frames belong to the superseded part
         }
         self.tidy_from = Some(self.turn_over()?);
         Ok(())
     }
 
-    /// Everything alive follows the beginning: what was before is void, durably so, and goes. Without a tidying: nothing.
+    /// Durably marks the segments from before the compaction as superseded, then deletes them. Does nothing if no
+    /// compaction is running.
     pub fn finish_tidying(&mut self) -> io::Result<()> {
         let Some(from) = self.tidy_from else { return Ok(()) };
-        // Also where nothing else is synced: a power cut between the removal and the kernel's own writing
-        // would cost everything instead of the last seconds.
+        // Sync even if the journal is not durable. Otherwise a power cut between the deletion and the kernel's
+        // writeback would lose all state instead of the last few seconds.
         if let Some(segment) = &mut self.open {
             segment.sync(&self.meter)?;
         }
@@ -182,7 +183,7 @@ impl Log {
         self.clear_garbage();
     }
 
-    /// Removes what counts for nothing, and sets aside what is damaged. What stays is tried again with the next segment.
+    /// Deletes superseded segments and renames damaged ones. Failures are retried at the next rotation.
     fn clear_garbage(&mut self) {
         let (dir, aside) = (&self.dir, &mut self.aside);
         self.garbage.retain(|kept| {
@@ -194,20 +195,19 @@ impl Log {
                 segment::remove(&path)
             };
             if let Err(e) = &gone {
-                tracing::warn!(path = %path.display(), error = %e, "cannot remove a superseded segment; tried again later");
+                tracing::warn!(path = %path.display(), error = %e, "cannot remove a superseded journal segment; will retry later");
             }
             gone.is_err_and(|e| e.kind() != io::ErrorKind::NotFound)
         });
         while aside.len() > DAMAGED_MAX {
-            let _ = segment::remove(&dir.join(segment::damaged_name(aside.remove(0)))); // for people only
+            let _ = segment::remove(&dir.join(segment::damaged_name(aside.remove(0)))); // kept only for inspection
         }
     }
 
-    /// The disk refused, or something was not taken: nothing is added to what is there. Segments of a rewriting
-    /// that was under way count for nothing.
+    /// Closes the log after a disk error or a rejected append. The segments of an unfinished rewrite are abandoned.
     pub fn fail(&mut self) {
         self.retire();
-        self.carry = Vec::new(); // what is written anew has it
+        self.carry = Vec::new(); // the rewrite includes these records
         self.tidy_from = None;
         if let Some((from, tail)) = self.rewrite.take() {
             self.refuse.extend(self.kept.iter().filter(|k| k.number >= from).map(|k| k.number));
@@ -218,14 +218,15 @@ impl Log {
         self.refuse.dedup();
     }
 
-    /// Tries the disk: afterwards a new segment is there for everything alive.
+    /// Starts a rewrite of all live records in a new segment. Fails if the disk is still not writable.
     pub fn begin_rewriting(&mut self) -> io::Result<()> {
         self.clear_refuse()?;
         self.rewrite = Some((self.next, self.tail));
         self.begin_tidying()
     }
 
-    /// Newest first, and durably so before the others: it may be the one that says that the others are complete.
+    /// Deletes abandoned segments, newest first and with a directory sync after each. The newest one may mark the
+    /// others as complete.
     fn clear_refuse(&mut self) -> io::Result<()> {
         while let Some(number) = self.refuse.last() {
             segment::remove(&self.dir.join(segment::name(*number)))?;
@@ -235,23 +236,22 @@ impl Log {
         Ok(())
     }
 
-    /// Bytes on disk.
+    /// Returns the size of the log's segments on disk, in bytes.
     pub fn bytes(&self) -> u64 {
         let open = self.open.as_ref().map_or(0, |s| u64::from(s.len));
         self.kept.iter().chain(&self.garbage).map(|k| k.bytes).sum::<u64>() + open
     }
 
-    /// Segments on disk.
     pub fn segments(&self) -> usize {
         self.kept.len() + usize::from(self.open.is_some())
     }
 
-    /// Something that is not on disk yet.
+    /// Returns whether the open segment has unsynced writes.
     pub fn unsynced(&self) -> bool {
         self.open.as_ref().is_some_and(Segment::unsynced)
     }
 
-    /// See [`Log::note`].
+    /// Returns whether [`Log::write_sync_marker`] would write a marker.
     pub fn wants_note(&self) -> bool {
         self.open.as_ref().is_some_and(Segment::wants_note)
     }

@@ -1,11 +1,10 @@
-//! Journals in numbers for /metrics.
+//! Prometheus metrics of the journals.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
-/// Label of a journal's metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Label {
     journal: &'static str,
@@ -18,17 +17,16 @@ impl From<&'static str> for Label {
 }
 
 tidegate_common::metrics! {
-    /// Metrics of one journal.
     pub struct Meter of Label in Meters {
-        /// Including the headers of records.
-        pub written_bytes: Counter = "journal_written_bytes", "Written to the journal";
+        /// Includes the frame header of each record.
+        pub written_bytes: Counter = "journal_written_bytes", "Bytes written to the journal";
         /// Buckets from 50 µs (memory) to 13 s (a failing SD card).
-        pub sync_seconds: Histogram = "journal_sync_seconds", "Time of each sync of the journal",
+        pub sync_seconds: Histogram = "journal_sync_seconds", "Duration of journal syncs",
             Histogram::new(exponential_buckets(50e-6, 2.0, 19));
-        pub disk_bytes: Gauge = "journal_disk_bytes", "Size of the journal";
-        pub tidyings: Counter = "journal_tidyings", "Times that the journal was written anew";
-        pub errors: Counter = "journal_errors", "Failed writes and syncs, refused records";
-        pub failing: Gauge = "journal_failing", "1 while the journal fails: nothing that needs it is acknowledged";
-        pub damaged: Counter = "journal_damaged", "Damaged places found at the start";
+        pub disk_bytes: Gauge = "journal_disk_bytes", "Size of the journal on disk";
+        pub tidyings: Counter = "journal_compactions", "Completed compactions of the journal";
+        pub errors: Counter = "journal_errors", "Failed journal writes and syncs, and rejected appends";
+        pub failing: Gauge = "journal_failing", "1 while the journal is failing; requests that depend on it are not acknowledged";
+        pub damaged: Counter = "journal_damaged", "Damaged ranges found in the journal at startup";
     }
 }

@@ -1,21 +1,21 @@
-//! A log of records on disk: appended by many, synced in groups, read once at the start, tidied by writing what is
-//! still alive again at its end.
+//! An append-only log with group commit, for in-memory state that must survive a restart.
 //!
-//! For state that lives in memory and must outlive the process. After any crash the records that come back are those up
-//! to some point, in order, and that point is at or after everything that [`Journal::durable`] answered.
+//! The log is read once, at startup, and compacted by appending the live records again. After a crash, recovery returns
+//! a prefix of the records, in order. That prefix includes every position that [`Journal::durable`] has confirmed.
 //!
 //! ```text
-//! append ─► queue ─► thread ─┬─► NNNN.log   written at once, synced when somebody waits (frame)
+//! append ─► queue ─► thread ─┬─► NNNN.log   written immediately, synced when a caller waits (frame)
 //!                            └─► watch      written, durable, failing
 //! ```
-//! A failed write or sync is never tried again on the same segment. The journal then is *failing*: every waiter gets the
-//! reason, appends are refused, and once the disk works again it asks for a tidying, in which everything alive is
-//! appended to new segments. Only when all of that is on disk does it answer again, and only then do the old segments go.
-//! A refused append (the queue or the disk's share is full) has the same consequence, for it leaves a hole in the log.
+//! A failed write or sync is never retried on the same segment. Instead the journal becomes *failing*: waiters receive
+//! the error and appends are rejected. Once the disk works again, the journal requests a compaction that rewrites all
+//! live records into new segments. Only when that rewrite is durable does the journal confirm positions again and
+//! delete the old segments. A rejected append (full queue or disk limit) has the same effect, because it leaves a gap
+//! in the log.
 //!
-//! Disk: a third of `total_bytes_max` for the log, one for what a tidying adds to it, one for a rewriting after a
-//! failure of that. So it never exceeds the total, and never gets stuck as long as what is alive fits in a third. Where
-//! the disk has less, its thirds are meant.
+//! `total_bytes_max` is split into thirds: one for the log, one for a compaction, and one for a rewrite after that
+//! compaction fails. The journal therefore never exceeds the total, and cannot get stuck while the live records fit
+//! into a third. If the disk has less space, that space is split instead.
 
 mod frame;
 pub mod line;
@@ -48,70 +48,71 @@ use tidegate_common::sys::files::{self, DirLock};
 use tidegate_common::sys::tasks;
 use writer::Writer;
 
-/// How a journal is kept.
+/// Durability and size limits of a journal.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// `true`: [`Journal::durable`] means `fdatasync`. `false`: it means handed to the kernel; a power cut may cost the last
-    /// seconds. (Only a tidying syncs then, before it removes what it supersedes.)
+    /// Whether [`Journal::durable`] waits for `fdatasync`. If not, it waits only for the write, and a power cut may
+    /// lose the last few seconds. A compaction always syncs before it deletes old segments.
     pub durable: bool,
-    /// A segment is full at this many bytes. From 64 KiB to 1 GiB.
+    /// Size at which a segment is full, in bytes. Must be between 64 KiB and 1 GiB.
     pub segment_bytes_max: u64,
-    /// Bytes on disk, at most (damaged segments that were set aside come on top, two at most). What is alive must fit in a
-    /// third of it.
+    /// Maximum size on disk in bytes, not counting up to two damaged segments kept for inspection. The live records
+    /// must fit into a third of it.
     pub total_bytes_max: u64,
 }
 
 impl Default for Settings {
-    /// 4 MiB segments, 96 MiB in all.
     fn default() -> Self {
         Self { durable: true, segment_bytes_max: 4 << 20, total_bytes_max: 96 << 20 }
     }
 }
 
-/// A point in the journal: after the last record of an append.
+/// The position in the journal after the last record of an append.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(u64);
 
-/// How far the journal is.
+/// The journal's write and sync positions and its health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Handed to the kernel: survives the end of the process.
+    /// Records up to this position were passed to the kernel and survive a process crash.
     pub written: Position,
-    /// On disk: survives a power cut.
+    /// Records up to this position are on disk and survive a power cut.
     pub durable: Position,
-    /// Why nothing is taken and answered at present.
+    /// The reason why the journal currently rejects appends, if it is failing.
     pub failing: Option<Arc<str>>,
-    /// [`Journal::tidy`] would begin one.
+    /// Whether [`Journal::compact`] would start a compaction.
     pub tidy_due: bool,
-    /// Closed, and nothing will change any more.
+    /// Whether the journal is closed and its writer thread has finished.
     pub ended: bool,
 }
 
-/// Why records were not taken. What they say must not be answered to anybody.
+/// The reason why records were not appended. The change that they describe must not be acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
-    /// The log has a hole now: a rewriting follows.
+    /// The records were dropped. The log now has a gap, so a rewrite follows.
     #[error("the journal is full: {reason}")]
     Full { reason: Arc<str> },
-    /// The same. Of a rewriting: what is alive is too much; another one makes sense only once there is less of it.
+    /// The log has reached its disk limit, and a rewrite follows. If a rewrite gets this error, retrying helps only
+    /// after the live state has shrunk.
     #[error(
-        "the journal is full: it holds {used} bytes, at most {share} (a third of its total, or of what the disk has) may come between two tidyings"
+        "the journal is full: it holds {used} bytes, the limit between compactions is {share} (a third of its \
+         maximum size or of the available disk space)"
     )]
     OverShare { used: u64, share: u64 },
-    /// A rewriting follows as soon as the disk works again.
+    /// The journal is failing. A rewrite starts as soon as the disk works again.
     #[error("the journal cannot be written: {reason}")]
     Failing { reason: Arc<str> },
-    /// Nothing was appended, no hole is made: keep what is written under the limit.
-    #[error("a record of {bytes} bytes: a record has 1 to {max}")]
+    /// A record is empty or too large. Nothing was appended, and the log has no gap.
+    #[error("a journal record has {bytes} bytes, the allowed range is 1 to {max}")]
     Length { bytes: usize, max: usize },
-    /// Of [`Tidy`] only: the journal failed meanwhile; begin anew when [`Journal::tidy`] says so.
-    #[error("this tidying was overtaken by a failure")]
+    /// The journal failed during this [`Compaction`]. Start a new one when [`Journal::compact`] allows it.
+    #[error("the compaction was aborted because the journal failed")]
     Superseded,
     #[error("the journal is closed")]
     Closed,
 }
 
-/// Why what was appended is not on disk. It may come to be: the records, or their effect in a rewriting.
+/// The reason why appended records are not durable yet. They may still become durable, directly or through a rewrite.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JournalError {
     #[error("the journal cannot be written: {reason}")]
@@ -120,24 +121,26 @@ pub enum JournalError {
     Closed,
 }
 
-/// Why a journal cannot be opened. Damage in it is never a reason.
+/// The reason why a journal cannot be opened. Damaged segments never prevent opening.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("{dir}: {reason}; check that the directory exists and may be written")]
+    #[error("cannot open the journal in {dir}: {reason}; check that the directory exists and is writable")]
     Io { dir: PathBuf, reason: String },
-    #[error("{dir} is in use by another process; end that one first")]
+    #[error("{dir} is in use by another process; stop that process first")]
     InUse { dir: PathBuf },
     #[error(
-        "{path} was written in version {version} of its format, which this Tidegate does not know; start the newer one, or move the directory away to begin without it"
+        "{path} has format version {version}, which this Tidegate does not support; run a newer Tidegate, or move \
+         the directory away to start with an empty journal"
     )]
     Version { path: PathBuf, version: u32 },
     #[error(
-        "segments of {segment_bytes_max} bytes in {total_bytes_max}: a segment has 64 KiB to 1 GiB, and the total at least six of them"
+        "invalid journal size: segments of {segment_bytes_max} bytes, {total_bytes_max} bytes in total; use segments \
+         of 64 KiB to 1 GiB and a total of at least six segments"
     )]
     Settings { segment_bytes_max: u64, total_bytes_max: u64 },
 }
 
-/// A journal. Cheap to clone; all clones are the same one. When the last is dropped it is closed, without waiting for the disk.
+/// A handle to a journal. Cheap to clone. Dropping the last handle closes the journal without waiting for the disk.
 #[derive(Clone, Debug)]
 pub struct Journal(Arc<Inner>);
 
@@ -148,7 +151,7 @@ struct Inner {
 }
 
 impl Journal {
-    /// Opens or makes the journal in `dir`, and hands every record in it to `each`, in order. Blocks on the disk.
+    /// Opens or creates the journal in `dir` and passes every record to `each`, in order. Performs blocking I/O.
     pub fn open(dir: &Path, settings: Settings, meter: Meter, each: impl FnMut(&[u8])) -> Result<Self, OpenError> {
         let Settings { segment_bytes_max, total_bytes_max, .. } = settings;
         if !(64 << 10..=1 << 30).contains(&segment_bytes_max) || total_bytes_max / 6 < segment_bytes_max {
@@ -186,80 +189,80 @@ impl Journal {
         Ok(Self(Arc::new(Inner { shared, thread: Mutex::new(Some(thread)) })))
     }
 
-    /// Takes records, to be written in this order and after all that was appended before: call it under the lock that
-    /// guards the state they tell of. Never blocks on the disk. Except after [`AppendError::Length`] the journal then needs
-    /// a tidying if it returns an error.
+    /// Queues `records` after all earlier appends, without blocking on the disk. Call it under the lock that guards the
+    /// state they describe. After any error except [`AppendError::Length`], the journal needs a compaction.
     pub fn append<R: AsRef<[u8]>>(&self, records: &[R]) -> Result<Position, AppendError> {
         self.0.shared.append(records, None)
     }
 
-    /// Waits until everything up to `position` is on disk. May be dropped at any time.
+    /// Waits until all records up to `position` are on disk. Cancel-safe.
     ///
-    /// An error means "not now": after a failure the position becomes durable together with the rewriting that follows.
+    /// An error is not final: after a failure, the position becomes durable with the rewrite that follows.
     pub async fn durable(&self, position: Position) -> Result<(), JournalError> {
         self.want(position);
         wait(self.0.shared.durable.subscribe(), |p| p.durable_verdict(position)).await
     }
 
-    /// Waits until everything up to `position` has been handed to the kernel. May be dropped at any time.
+    /// Waits until all records up to `position` have been passed to the kernel. Cancel-safe.
     pub async fn written(&self, position: Position) -> Result<(), JournalError> {
         wait(self.0.shared.written.subscribe(), |p| p.written_verdict(position)).await
     }
 
-    /// Asks for everything up to `position` to be put on disk soon, for those who look at [`Journal::progress`].
+    /// Requests a sync up to `position` without waiting for it. [`Journal::progress`] reports the result.
     pub fn want(&self, position: Position) {
         self.0.shared.want(position);
     }
 
-    /// How far the journal is. Changes whenever more is durable, it begins or ends failing, or a tidying is due
-    /// (`written` is up to date then, and not told on its own).
+    /// Subscribes to the journal's progress. Notifies when more is durable, a failure starts or ends, or a compaction
+    /// is due. `written` is updated at those times, but triggers no notification itself.
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.0.shared.durable.subscribe()
     }
 
-    /// Everything up to here is on disk.
+    /// Returns the position up to which all records are on disk.
     pub fn durable_now(&self) -> Position {
         self.0.shared.durable.borrow().durable
     }
 
-    /// Whether more is taken in comfort: whoever can wait (by not reading from its connection) should while not. What makes
-    /// less of what is alive must not wait for it.
+    /// Returns whether the journal has capacity for more appends. If not, callers should apply backpressure, for
+    /// example by pausing reads. Changes that shrink the live state must not wait.
     pub fn has_room(&self) -> bool {
         !self.0.shared.lock().crowded(&self.0.shared.settings)
     }
 
-    /// Waits until there is room, or the journal fails or ends. May be dropped at any time.
+    /// Waits until the journal has capacity, fails or is closed. Cancel-safe.
     pub async fn room(&self) {
         self.0.shared.wait_for_room(|| self.has_room()).await;
     }
 
-    /// Why nothing is taken or answered at present, until everything alive is written anew.
+    /// Returns the reason why the journal is failing, if it is. A failure lasts until all live records are rewritten.
     pub fn trouble(&self) -> Option<Arc<str>> {
         self.0.shared.lock().trouble()
     }
 
-    /// See [`AppendError::OverShare`]; it changes with what others leave of the disk.
+    /// Returns the log's current size limit in bytes, which depends on the free disk space. See
+    /// [`AppendError::DiskLimit`].
     pub fn share(&self) -> u64 {
         self.0.shared.lock().share
     }
 
-    /// Waits until [`Journal::tidy`] would begin one. `false`: the journal ended. May be dropped at any time.
+    /// Waits until a compaction is due. Returns `false` if the journal was closed instead. Cancel-safe.
     pub async fn tidy_due(&self) -> bool {
         let due = |p: &Progress| (p.tidy_due || p.ended).then_some(p.tidy_due && !p.ended);
         wait(self.0.shared.durable.subscribe(), |p| due(p).map(Ok)).await.unwrap_or(false)
     }
 
-    /// Begins a tidying if one is due: because the log holds much more than what is alive, because there is damage in it,
-    /// or because everything alive must be written anew after a failure. `expected`: bytes of that, about; they are kept free.
+    /// Starts a compaction if one is due: the log is much larger than the live state, is damaged, or needs a rewrite
+    /// after a failure. Reserves `expected` bytes, the approximate size of the live records.
     pub fn tidy(&self, expected: u64) -> Option<Tidy> {
         self.0.shared.begin(expected).map(|number| Tidy { shared: self.0.shared.clone(), number, finished: false })
     }
 
-    /// Puts everything on disk and ends the thread. A disk that hangs holds it up: bound it. May be dropped at any time.
+    /// Syncs all records and stops the writer thread. A hung disk blocks this call, so use a timeout. Cancel-safe.
     pub async fn close(&self) {
         self.0.shared.close();
         let _ = wait(self.0.shared.durable.subscribe(), |p| p.ended.then_some(Ok(()))).await;
-        // It has told its end as its last act.
+        // Setting `ended` is the thread's last action, so the join returns quickly.
         let thread = self.0.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
             let _ = thread.join();
@@ -273,8 +276,8 @@ impl Drop for Inner {
     }
 }
 
-/// A tidying under way: append everything that is alive, in pieces, each under the lock that guards the state; what changes
-/// meanwhile is appended to the journal as always. Dropped unfinished, nothing is removed.
+/// A running compaction. Append all live records in batches, each under the lock that guards the state. Concurrent
+/// changes go to the journal as usual. Dropping it before [`Compaction::finish`] deletes nothing.
 #[derive(Debug)]
 pub struct Tidy {
     shared: Arc<Shared>,
@@ -283,17 +286,18 @@ pub struct Tidy {
 }
 
 impl Tidy {
-    /// As [`Journal::append`].
+    /// Appends live records, with the same rules as [`Journal::append`].
     pub fn append<R: AsRef<[u8]>>(&self, records: &[R]) -> Result<Position, AppendError> {
         self.shared.append(records, Some(self.number))
     }
 
-    /// Waits until the queue has room for more of it, or the journal fails or ends. May be dropped at any time.
+    /// Waits until the queue has capacity for more records, or the journal fails or is closed. Cancel-safe.
     pub async fn room(&self) {
         self.shared.wait_for_room(|| !self.shared.lock().half_full()).await;
     }
 
-    /// Says that everything alive was appended. When the position is durable, the segments from before are gone.
+    /// Completes the compaction after all live records were appended. Once the returned position is durable, the old
+    /// segments are deleted.
     pub fn finish(mut self) -> Result<Position, AppendError> {
         self.finished = true;
         self.shared.finish(self.number)

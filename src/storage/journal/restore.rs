@@ -1,8 +1,9 @@
-//! The start: which segments count, what they hold, what of it is damaged. Changes nothing on disk.
+//! Recovers a journal at startup: selects the valid segments, reads their records and reports damage. Changes nothing
+//! on disk.
 //!
-//! What a killed process left may be in the kernel's memory only, and its last sync may have failed. So nothing is taken for
-//! durable here unless a later frame or header vouches for it, and nothing is removed: the first new segment repeats
-//! in its header what was decided here, and then what counts for nothing goes.
+//! Data from a killed process may exist only in the page cache, and its last sync may have failed. Bytes therefore
+//! count as durable only if a later frame or header records them as such. The first new segment stores the result of
+//! recovery in its header, and only then are obsolete segments deleted.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,28 +15,27 @@ use super::frame::{self, End, Header, NoHeader};
 use super::log::{Kept, Tail};
 use super::segment;
 
-/// What was found.
+/// The state of the log as found on disk at startup.
 #[derive(Debug, Default)]
 pub struct Restored {
-    /// Segments that count or are damaged, oldest first.
+    /// Valid and damaged segments, oldest first.
     pub kept: Vec<Kept>,
-    /// Damaged ones that were set aside before.
+    /// Numbers of the damaged segments that earlier runs kept for inspection.
     pub aside: Vec<u64>,
-    /// Number of the next segment.
     pub next: u64,
-    /// As in the newest header.
+    /// Segments below this number are superseded, according to the newest header.
     pub void_below: u64,
-    /// Where the next segment continues.
+    /// The end of the log, which the next segment links to.
     pub tail: Tail,
-    /// Frames after that, which nobody vouches for.
+    /// Frames after `tail` that are not known to be durable.
     pub carry: Vec<u8>,
-    /// Segments that count for nothing.
+    /// Superseded or incomplete segments, to be deleted later.
     pub garbage: Vec<Kept>,
-    /// Damaged places.
+    /// Number of damaged ranges found.
     pub damaged: u64,
 }
 
-/// Reads all segments and hands every record over, in order.
+/// Reads all segments in `dir` and passes every record to `each`, in order.
 pub fn restore(dir: &Path, mut each: impl FnMut(&[u8])) -> Result<Restored, OpenError> {
     let failed = |e: io::Error| OpenError::Io { dir: dir.to_owned(), reason: e.to_string() };
     let (numbers, aside) = segment::list(dir).map_err(failed)?;
@@ -57,11 +57,11 @@ pub fn restore(dir: &Path, mut each: impl FnMut(&[u8])) -> Result<Restored, Open
     Ok(restored)
 }
 
-const EMPTY: &str = "it is empty";
+const EMPTY: &str = "the segment is empty";
 
 type Headers = BTreeMap<u64, Result<Header, String>>;
 
-/// `Err` in it: why there is none; such a segment cannot be read.
+/// Reads a segment's header. The inner error explains why there is no valid header, which makes the segment unreadable.
 fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenError> {
     let read = fs::File::open(path).and_then(|file| {
         let mut bytes = Vec::new();
@@ -73,42 +73,42 @@ fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenE
         Err(e) => return Ok(Err(e.to_string())),
     };
     match Header::decode(&bytes) {
-        // No frame was ever in it.
+        // The file is too short to have ever held a frame.
         Err(NoHeader::Damaged) if fs::metadata(path).is_ok_and(|m| m.len() <= frame::HEADER_LEN as u64) => {
             Ok(Err(EMPTY.to_owned()))
         }
         Ok(header) if header.number == number => Ok(Ok(header)),
-        Ok(header) => Ok(Err(format!("its header is that of segment {}", header.number))),
+        Ok(header) => Ok(Err(format!("the header belongs to segment {}", header.number))),
         Err(NoHeader::Blank) => Ok(Err(EMPTY.to_owned())),
-        Err(NoHeader::Damaged) => Ok(Err("its header is damaged".to_owned())),
+        Err(NoHeader::Damaged) => Ok(Err("the header is damaged".to_owned())),
         Err(NoHeader::Version(version)) => Err(OpenError::Version { path: path.to_owned(), version }),
     }
 }
 
-/// Whether what was before the rewriting that began at `from` is there. If not, the rewriting was finished, and the segment
-/// that says so is damaged.
+/// Returns whether the segments from before the rewrite that started at `from` still exist. If not, the rewrite
+/// completed and the segment that records this is damaged.
 fn before_is_there(headers: &Headers, from: u64) -> bool {
     let nothing = headers.get(&from).is_some_and(|h| h.as_ref().is_ok_and(|h| h.previous == 0));
     nothing || headers.range(..from).next().is_some()
 }
 
 impl Restored {
-    /// Leaves the segments that count.
+    /// Removes superseded and incomplete segments from `headers`, and reports missing ones.
     fn select(&mut self, dir: &Path, headers: &mut Headers) {
         self.void_below = headers.values().flatten().map(|h| h.void_below).max().unwrap_or(0);
         let void = self.void_below;
-        self.drop_where(dir, headers, "it is superseded", |number, _| number < void);
+        self.drop_where(dir, headers, "superseded by a compaction", |number, _| number < void);
 
-        // A rewriting that was not finished: nothing of it was answered, and what was before it is still there.
+        // An unfinished rewrite confirmed nothing, and the segments from before it still exist.
         let unfinished = headers.values().flatten().map(|h| h.rewrite).filter(|r| *r > void).min();
         if let Some(from) = unfinished
             && before_is_there(headers, from)
         {
-            self.drop_where(dir, headers, "it belongs to an unfinished rewriting", |number, header| {
+            self.drop_where(dir, headers, "part of an unfinished rewrite", |number, header| {
                 number >= from && header.as_ref().is_ok_and(|h| h.rewrite > void)
             });
         }
-        // The last ones may have been in the making when the machine stopped.
+        // The machine may have stopped while the last segments were being created.
         while let Some((number, header)) = headers.last_key_value()
             && match header {
                 Ok(header) => fs::read(dir.join(segment::name(*number))).is_ok_and(|b| !frame::is_complete(&b, header)),
@@ -116,11 +116,11 @@ impl Restored {
             }
         {
             let number = *number;
-            self.drop_where(dir, headers, "its making was not completed", |n, _| n == number);
+            self.drop_where(dir, headers, "only partly created", |n, _| n == number);
         }
-        // The chain passes over what was carried on, and over what failed to be made.
+        // The chain of headers skips segments whose frames were carried forward, and segments whose creation failed.
         let chain: Vec<(u64, u64)> = headers.values().flatten().map(|h| (h.previous, h.number)).collect();
-        self.drop_where(dir, headers, "it never counted", |number, _| {
+        self.drop_where(dir, headers, "not linked into the log", |number, _| {
             chain.iter().any(|(previous, next)| *previous < number && number < *next)
         });
         let missing: Vec<u64> = headers.values().flatten().map(|h| h.previous).filter(|p| *p >= void.max(1)).collect();
@@ -138,12 +138,13 @@ impl Restored {
                 let found = frame::scan(&bytes, header, end);
                 kept.damaged = !found.damage.is_empty();
                 for place in &found.damage {
-                    self.report(&path, place.start, place.len(), "not what was written; the records in it are lost");
+                    self.report(&path, place.start, place.len(), "the bytes are corrupt, and the records in them are lost");
                 }
                 for record in &found.records {
                     each(&bytes[record.clone()]);
                 }
-                // One that nobody vouches for may itself be gone after a power cut: the chain must not need it.
+                // A segment with no known durable frames may vanish in a power cut, so the next segment must not link
+                // to it.
                 self.tail = match found.vouched {
                     frame::HEADER_LEN => Tail { number: header.previous, len: header.previous_len },
                     vouched => Tail { number, len: u32::try_from(vouched).unwrap_or(u32::MAX) },
@@ -155,10 +156,10 @@ impl Restored {
             }
             (None, read) => {
                 kept.bytes = read.map_or(0, |b| b.len() as u64);
-                self.report(&path, 0, kept.bytes as usize, "no valid header; all of the segment is lost");
+                self.report(&path, 0, kept.bytes as usize, "the segment has no valid header, and all its records are lost");
             }
             (_, Err(e)) => {
-                self.report(&path, 0, 0, &format!("cannot be read ({e}); all of the segment is lost"));
+                self.report(&path, 0, 0, &format!("the segment cannot be read ({e}), and all its records are lost"));
             }
         }
         self.kept.push(kept);
@@ -166,7 +167,7 @@ impl Restored {
 
     fn report(&mut self, path: &Path, offset: usize, bytes: usize, reason: &str) {
         self.damaged += 1;
-        tracing::warn!(path = %path.display(), offset, bytes, reason, "damage in the journal; the start goes on without it");
+        tracing::warn!(path = %path.display(), offset, bytes, reason, "found damage in the journal; starting without the affected records");
     }
 
     fn drop_where(
@@ -181,7 +182,7 @@ impl Restored {
             if goes {
                 let path = dir.join(segment::name(*number));
                 let bytes = fs::metadata(&path).map_or(0, |m| m.len());
-                tracing::debug!(path = %path.display(), bytes, why, "a segment that counts for nothing");
+                tracing::debug!(path = %path.display(), bytes, why, "ignoring an obsolete journal segment");
                 let damaged = header.as_ref().is_err_and(|reason| reason != EMPTY);
                 self.garbage.push(Kept { number: *number, bytes, damaged });
             }

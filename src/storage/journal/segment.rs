@@ -1,4 +1,4 @@
-//! A segment's file: its name, its making, writing and syncing.
+//! Creates, writes and syncs the segment files of a journal.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -9,26 +9,26 @@ use super::frame::{self, HEADER_LEN, Header};
 use super::meter::Meter;
 use tidegate_common::sys::{files, random};
 
-/// The segment that is being written.
+/// The open journal segment that receives new records.
 #[derive(Debug)]
 pub struct Segment {
     pub(super) number: u64,
     path: PathBuf,
     file: File,
     salt: u64,
-    /// Bytes written.
+    /// Size of the file in bytes, including the header.
     pub(super) len: u32,
-    /// Where the last record ends; a note may follow.
+    /// Offset of the end of the last record. A sync marker may follow it.
     records_end: u32,
-    /// Bytes that count as durable.
+    /// Number of bytes that count as durable.
     pub(super) settled: u32,
-    /// Bytes that a frame vouches for.
+    /// Number of bytes that a written frame records as durable.
     vouched: u32,
 }
 
 impl Segment {
-    /// Makes the file with its header and the frames carried over; with `sync` all is on disk before this returns. On an
-    /// error the file may be there.
+    /// Creates the segment file with its header and the `carried` frames, and syncs it if `sync` is set. After an error
+    /// the file may still exist.
     pub fn create(dir: &Path, header: Header, carried: &mut [u8], sync: bool) -> io::Result<Self> {
         let path = dir.join(name(header.number));
         let bytes = u32::try_from(carried.len()).map_err(io::Error::other)?;
@@ -57,17 +57,16 @@ impl Segment {
         })
     }
 
-    /// Whether `bytes` more make it longer than `max`; an empty one takes anything.
+    /// Returns how many more bytes fit before the segment reaches `max`.
     pub fn room(&self, max: u64) -> usize {
         usize::try_from(max.saturating_sub(u64::from(self.len))).unwrap_or(usize::MAX)
     }
 
-    /// No record is in it.
     pub fn is_empty(&self) -> bool {
         self.len as usize == HEADER_LEN
     }
 
-    /// Writes whole frames in one go. After an error nothing more may be written.
+    /// Seals and writes whole frames with a single write. After an error the segment must not be written again.
     pub fn write(&mut self, frames: &mut [u8]) -> io::Result<()> {
         let bytes = u32::try_from(frames.len()).map_err(io::Error::other)?;
         frame::seal(frames, self.salt, self.len, self.settled);
@@ -78,7 +77,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes down how much is durable. The note itself need not be.
+    /// Writes a sync marker, which records how many bytes are durable. The marker itself does not need a sync.
     pub fn note(&mut self) -> io::Result<()> {
         let records_end = self.records_end;
         self.write(&mut frame::note())?;
@@ -86,12 +85,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Records are not durable yet.
+    /// Returns whether the segment has records that are not durable yet.
     pub fn unsynced(&self) -> bool {
         self.settled < self.records_end
     }
 
-    /// Puts all that was written on disk. After an error nothing more may be written: the kernel may have dropped the pages.
+    /// Syncs all writes to disk. After an error the segment must not be written again, because the kernel may have
+    /// dropped the dirty pages.
     pub fn sync(&mut self, meter: &Meter) -> io::Result<()> {
         let start = Instant::now();
         faults::check(&self.path, faults::Call::Sync)?;
@@ -102,28 +102,27 @@ impl Segment {
         Ok(())
     }
 
-    /// All that was written counts as durable although it is not (`durable = false`).
+    /// Treats all written bytes as durable without syncing them, for journals with `durable = false`.
     pub fn settle(&mut self) {
         self.settled = self.len;
     }
 
-    /// Something is durable and no frame says so.
+    /// Returns whether more bytes are durable than any frame records.
     pub fn wants_note(&self) -> bool {
         self.vouched < self.settled
     }
 }
 
-/// Its file's name.
 pub fn name(number: u64) -> String {
     format!("{number:010}.log")
 }
 
-/// Name of the file of one that was damaged.
+/// Returns the file name under which a damaged segment is kept for inspection.
 pub fn damaged_name(number: u64) -> String {
     format!("{number:010}.damaged")
 }
 
-/// Segments in `dir` in order, and damaged ones that were set aside.
+/// Returns the sorted numbers of the regular segments in `dir`, and those of the damaged segments.
 pub fn list(dir: &Path) -> io::Result<(Vec<u64>, Vec<u64>)> {
     let (mut segments, mut damaged) = (Vec::new(), Vec::new());
     for entry in fs::read_dir(dir)? {
@@ -140,7 +139,7 @@ pub fn list(dir: &Path) -> io::Result<(Vec<u64>, Vec<u64>)> {
     Ok((segments, damaged))
 }
 
-/// Removes a file; one that is not there is fine.
+/// Removes a file. A missing file is not an error.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
@@ -150,7 +149,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
 
 #[cfg(not(test))]
 mod faults {
-    //! Nothing, outside tests.
+    //! No-op fault injection for builds without tests.
     use std::io;
     use std::path::Path;
 

@@ -1,5 +1,4 @@
-//! What the callers and the journal's thread share: the queue between them, how far the disk is, and in which phase
-//! the journal is.
+//! The state that a journal's callers share with its writer thread: the queue, the progress and the phase.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -11,103 +10,103 @@ use super::frame::{self, FRAME_LEN, RECORD_BYTES_MAX};
 use super::meter::Meter;
 use super::{AppendError, JournalError, Position, Progress, Settings};
 
-/// Bytes that wait for the thread: more than a slow disk takes in a second. One append alone may be larger.
+/// Maximum bytes queued for the writer thread, chosen above what a slow disk writes in a second. A single append may be
+/// larger.
 pub const QUEUE_BYTES_MAX: usize = 8 << 20;
 
-/// Appends join the chunk before them up to this size, so that a chunk is one write.
+/// Maximum size in bytes up to which consecutive appends are merged into one write.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
-/// Who waits for room looks this often at least.
+/// Interval at which a caller that waits for capacity checks again without being notified.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Segments that are not full from which on tidying is due: each start makes one, and a start reads all of them.
+/// Number of partly filled segments above which a compaction is due. Every startup creates one and has to read them
+/// all.
 const SEGMENTS_MAX: usize = 64;
 
-/// What the thread takes, in order.
+/// A request in the queue of the journal's writer thread.
 #[derive(Debug)]
 pub enum Chunk {
-    /// Frames not sealed yet, and how many.
+    /// Unsealed frames to write, and their count.
     Records(Vec<u8>, u64),
-    /// A tidying begins.
+    /// Starts a compaction in a new segment.
     Begin,
-    /// It is finished.
+    /// Completes the running compaction and deletes the old segments.
     Finish,
-    /// It is given up.
+    /// Cancels the running compaction and keeps the old segments.
     Abandon,
 }
 
-/// Whether appends can be taken, and what must happen before they can.
+/// The health of the journal, which decides whether appends are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// All is well.
+    /// The log matches the caller's state.
     Sound,
-    /// Something was not taken: what was taken before is still written, then the journal fails.
+    /// An append was rejected. Earlier appends are still written, then the journal fails.
     Holed(Arc<str>),
-    /// What is on disk is behind the caller's state; the disk is tried at the time.
+    /// The log is behind the caller's state. The disk is retried at the given time.
     Failing(Arc<str>, Instant),
-    /// The disk works again and a segment is there for everything alive.
+    /// The disk works again, and a new segment is ready for the rewrite.
     Ready(Arc<str>),
-    /// It is being written.
+    /// The caller is rewriting all live records.
     Rewriting,
 }
 
-/// The part under the lock.
+/// The journal's queue and bookkeeping, guarded by one mutex.
 #[derive(Debug)]
 pub struct State {
-    /// What waits.
+    /// Requests waiting for the writer thread.
     pub chunks: VecDeque<Chunk>,
     queued_bytes: usize,
     /// Position of the last append.
     pub appended: u64,
-    /// Somebody waits for this position to be durable.
+    /// Highest position for which a sync was requested.
     pub wanted: u64,
-    /// Appends since the last group was taken.
+    /// Number of appends since the writer thread last drained the queue.
     pub appends: usize,
-    /// No more is taken.
+    /// Whether the journal is closed to new appends.
     pub closed: bool,
-    /// See there.
     pub phase: Phase,
-    /// Which tidying is under way; numbers are not used twice.
+    /// ID of the running compaction. IDs are never reused.
     tidying: Option<u64>,
     tidyings: u64,
-    /// Bytes on disk and queued of what a tidying will supersede.
+    /// Written and queued bytes that the running or next compaction supersedes.
     history: u64,
-    /// The same of what came after it began.
+    /// Written and queued bytes since the running compaction started.
     fresh: u64,
-    /// Of these, what was alive.
+    /// The part of `fresh` that the compaction itself appended.
     pieces: u64,
-    /// What was alive at the last tidying; 0: not known.
+    /// Size of the live records at the last compaction, in bytes; 0 if unknown.
     alive: u64,
-    /// What the tidying under way will write in all, as far as its caller knows.
+    /// The caller's estimate of the total bytes that the running compaction will write.
     expected: u64,
-    /// Bytes of history, and of what a tidying adds to it, at most.
+    /// Limit in bytes that applies to `history` and to `fresh` separately.
     pub share: u64,
-    /// Segments on disk.
     pub segments: usize,
-    /// Something on disk is damaged.
+    /// Whether a segment on disk is damaged.
     pub damaged: bool,
-    /// The thread sleeps until this many appends wait; 0: it does not sleep.
+    /// Number of queued appends that wakes the writer thread; 0 if it is awake.
     pub sleeping_for: usize,
-    /// How often the thread looked for something to do.
+    /// Number of times the writer thread checked for work.
     #[cfg(test)]
     pub looks: u64,
-    /// Tests end the thread as kill -9 would.
+    /// Set by tests to stop the writer thread abruptly, like `kill -9`.
     pub killed: bool,
 }
 
-/// See the module.
+/// The state and notifications that journal handles share with the writer thread.
 #[derive(Debug)]
 pub struct Shared {
     pub(super) settings: Settings,
     pub(super) meter: Meter,
     state: Mutex<State>,
-    /// Wakes the thread.
+    /// Wakes the writer thread.
     pub changed: Condvar,
-    /// Told when the queue has room again.
+    /// Notified when the journal has capacity again.
     pub room: Notify,
-    /// Changes with `durable`, `failing`, `ended`, `tidy_due`.
+    /// Notifies subscribers when `durable`, `failing`, `ended` or `compaction_due` changes.
     pub durable: watch::Sender<Progress>,
-    /// Changes with `written`, `failing`, `ended`.
+    /// Notifies subscribers when `written`, `failing` or `ended` changes.
     pub written: watch::Sender<Progress>,
 }
 
@@ -146,12 +145,12 @@ impl Shared {
         }
     }
 
-    /// The state. A panic elsewhere leaves it usable: every change is complete in one step.
+    /// Locks the state. Poisoning is ignored, because every change is applied in one step.
     pub fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes records; `piece` names the tidying that they belong to.
+    /// Queues `records` for the writer thread. `piece` is the ID of their compaction, if they belong to one.
     pub fn append<R: AsRef<[u8]>>(&self, records: &[R], piece: Option<u64>) -> Result<Position, AppendError> {
         let mut bytes = 0;
         for record in records {
@@ -171,7 +170,7 @@ impl Shared {
         }
         if let Some(refused) = state.no_room(bytes) {
             self.meter.errors.inc();
-            // A hole in the log: only writing everything alive again closes it.
+            // The log now has a gap, which only a rewrite of all live records can close.
             state.phase = Phase::Holed(refused.to_string().into());
             self.wake(state);
             return Err(refused);
@@ -184,7 +183,7 @@ impl Shared {
         Ok(position)
     }
 
-    /// Somebody waits for `position`.
+    /// Requests a sync of all records up to `position`.
     pub fn want(&self, position: Position) {
         if self.durable.borrow().durable >= position {
             return;
@@ -198,7 +197,7 @@ impl Shared {
         }
     }
 
-    /// Begins a tidying of about `expected` bytes if one is due or needed. Its number.
+    /// Starts a compaction of about `expected` bytes if one is due or needed, and returns its ID.
     pub fn begin(&self, expected: u64) -> Option<u64> {
         let mut state = self.lock();
         match state.phase {
@@ -212,32 +211,32 @@ impl Shared {
         state.tidyings += 1;
         let number = state.tidyings;
         (state.tidying, state.fresh, state.pieces, state.expected) = (Some(number), 0, 0, expected);
-        self.tell(|p| (p.failing, p.tidy_due) = (None, false)); // under the lock, or it might undo what the thread tells
+        self.tell(|p| (p.failing, p.tidy_due) = (None, false)); // under the lock, so that it cannot overwrite an update from the writer thread
         self.wake(state);
         Some(number)
     }
 
-    /// Everything alive is appended.
+    /// Queues the end of compaction `number`, after all live records were appended.
     pub fn finish(&self, number: u64) -> Result<Position, AppendError> {
         let mut state = self.lock();
         state.may_append(Some(number))?;
         state.chunks.push_back(Chunk::Finish);
         state.appended += 1;
-        // Whoever tidies waits for the end of it; and it should not stay unsynced.
+        // Request a sync: the caller waits for the compaction's end, which should not stay unsynced anyway.
         state.wanted = state.appended;
         let position = Position(state.appended);
         self.wake(state);
         Ok(position)
     }
 
-    /// Not everything alive was appended, and it will not be.
+    /// Cancels compaction `number`. Canceling a rewrite makes the journal fail again.
     pub fn abandon(&self, number: u64) {
         let mut state = self.lock();
         if state.tidying != Some(number) {
             return;
         }
         if state.phase == Phase::Rewriting {
-            state.phase = Phase::Holed("the rewriting was given up".into());
+            state.phase = Phase::Holed("the rewrite of the journal was abandoned".into());
         } else {
             (state.tidying, state.history, state.fresh) = (None, state.history + state.fresh, 0);
             state.chunks.push_back(Chunk::Abandon);
@@ -245,14 +244,14 @@ impl Shared {
         self.wake(state);
     }
 
-    /// No more is taken; what waits is still written.
+    /// Rejects further appends. Queued records are still written.
     pub fn close(&self) {
         let mut state = self.lock();
         state.closed = true;
         self.wake(state);
     }
 
-    /// Changes what is known of the progress, and tells whom it concerns.
+    /// Applies `change` to the progress and notifies the subscribers that it affects.
     pub fn tell(&self, change: impl Fn(&mut Progress)) {
         let apply = |p: &mut Progress, differs: fn(&Progress, &Progress) -> bool| {
             let before = p.clone();
@@ -269,7 +268,7 @@ impl Shared {
         });
     }
 
-    /// Says whether [`Shared::begin`] would begin something.
+    /// Updates [`Progress::compaction_due`] from the current state.
     pub fn tell_whether_due(&self) {
         let state = self.lock();
         let due = match state.phase {
@@ -282,14 +281,14 @@ impl Shared {
         }
     }
 
-    /// Waits until `there_is`.
+    /// Waits until the predicate `there_is` reports free capacity.
     pub async fn wait_for_room(&self, there_is: impl Fn() -> bool) {
         loop {
             let told = self.room.notified();
             if there_is() {
                 return;
             }
-            // What others leave of the disk changes without a word.
+            // Poll as well, because free disk space changes without a notification.
             let _ = tokio::time::timeout(LOOK_EVERY, told).await;
         }
     }
@@ -318,24 +317,26 @@ impl State {
         }
     }
 
-    /// Why `bytes` more cannot be taken.
+    /// Returns the error for an append of `bytes` that exceeds the queue limit or the disk limit.
     fn no_room(&self, bytes: usize) -> Option<AppendError> {
         if !self.chunks.is_empty() && self.queued_bytes + bytes > QUEUE_BYTES_MAX {
-            let reason = format!("{} bytes wait for the disk, at most {QUEUE_BYTES_MAX} may", self.queued_bytes);
+            let reason = format!("{} bytes are queued for the disk, the limit is {QUEUE_BYTES_MAX}", self.queued_bytes);
             return Some(AppendError::Full { reason: reason.into() });
         }
         let (used, share) = (self.used(), self.share);
         (used + bytes as u64 > share).then_some(AppendError::OverShare { used, share })
     }
 
-    /// Bytes of the share that are taken.
+    /// Returns the bytes that count against the disk limit.
     fn used(&self) -> u64 {
         if self.tidying.is_some() { self.fresh } else { self.history }
     }
 
-    /// Whether whoever can wait should: half of the queue is taken, or half of the share beyond the point where a tidying is
-    /// due. The rest is for what cannot wait, and for the tidying, whose bytes count as taken from its beginning: else others
-    /// would leave it too little, and all of it would be for nothing. A journal that takes nothing lets nobody wait.
+    /// Returns whether callers should apply backpressure. That is the case when the queue is half full, or usage is
+    /// halfway between the compaction threshold and the disk limit.
+    ///
+    /// The remainder is for appends that cannot wait and for the compaction. Its expected bytes count as used from its
+    /// start, so that other appends cannot starve it. A journal that rejects appends never makes callers wait.
     pub fn crowded(&self, settings: &Settings) -> bool {
         if self.closed || !matches!(self.phase, Phase::Sound | Phase::Rewriting) {
             return false;
@@ -345,16 +346,16 @@ impl State {
         self.half_full() || self.used() + to_come > due + (self.share - due) / 2
     }
 
-    /// Why nothing is answered at present.
+    /// Returns the reason why the journal currently confirms nothing, if any.
     pub fn trouble(&self) -> Option<Arc<str>> {
         match &self.phase {
             Phase::Sound => None,
             Phase::Holed(reason) | Phase::Failing(reason, _) | Phase::Ready(reason) => Some(reason.clone()),
-            Phase::Rewriting => Some("everything alive is being written anew".into()),
+            Phase::Rewriting => Some("the journal is being rewritten after a failure".into()),
         }
     }
 
-    /// Queues frames that were let in.
+    /// Queues frames that have passed the capacity checks.
     pub fn take(&mut self, frames: Vec<u8>, count: u64, piece: Option<u64>) -> Position {
         let bytes = frames.len();
         self.queued_bytes += bytes;
@@ -376,7 +377,7 @@ impl State {
         Position(self.appended)
     }
 
-    /// What waits; `true`: somebody may wait for room.
+    /// Removes all queued requests. The flag is `true` if callers may be waiting for capacity.
     pub fn drain(&mut self) -> (VecDeque<Chunk>, bool) {
         let was_half_full = self.half_full();
         self.queued_bytes = 0;
@@ -384,28 +385,27 @@ impl State {
         (std::mem::take(&mut self.chunks), was_half_full)
     }
 
-    /// Whether half of the queue is taken.
     pub fn half_full(&self) -> bool {
         self.queued_bytes > QUEUE_BYTES_MAX / 2
     }
 
-    /// The log holds much more than what is alive.
+    /// Returns whether the log is damaged, has too many small segments, or is much larger than its live records.
     fn tidy_due(&self, settings: &Settings) -> bool {
         let full = usize::try_from(self.history / settings.segment_bytes_max).unwrap_or(usize::MAX);
         let small = self.segments.saturating_sub(2 * full);
         self.damaged || self.history >= self.tidy_at(settings) || small > SEGMENTS_MAX
     }
 
-    /// Bytes of history from which on a tidying is due.
+    /// Returns the size of the log, in bytes, at which a compaction is due.
     fn tidy_at(&self, settings: &Settings) -> u64 {
         let share = self.share;
         let ample = settings.segment_bytes_max.max(self.alive * 3).min(share / 2);
-        // Where most of the log is alive, tidying it again soon would gain little.
+        // If most of the log is live, another early compaction would gain little.
         let worth = (self.alive + self.alive / 4).min((self.alive + share) / 2);
         ample.max(worth).min(share)
     }
 
-    /// The tidying is on disk; `history`: bytes on disk now.
+    /// Records a completed compaction. `history` is the log's new size on disk.
     pub fn tidied(&mut self, history: u64) {
         let queued: u64 = self.queued_bytes as u64;
         (self.alive, self.history, self.fresh) = (self.pieces, history + queued, 0);
@@ -415,14 +415,14 @@ impl State {
         }
     }
 
-    /// Nothing more can be put on disk for now; `history`: bytes on disk.
+    /// Drops the queue and enters the failing phase until `retry_at`. `history` is the log's size on disk.
     pub fn failed(&mut self, reason: Arc<str>, retry_at: Instant, history: u64) {
         self.drain();
         (self.history, self.fresh, self.tidying) = (history, 0, None);
         self.phase = Phase::Failing(reason, retry_at);
     }
 
-    /// What was found at the start.
+    /// Initializes the state from the result of recovery.
     pub fn found(&mut self, history: u64, share: u64, segments: usize, damaged: bool) {
         (self.history, self.share, self.segments, self.damaged) = (history, share, segments, damaged);
     }

@@ -1,29 +1,30 @@
-//! A time line for deadlines that are kept on disk, on a machine whose clock may say 1970 after boot. [pure]
+//! Provides a monotonic timeline for stored deadlines, on machines whose clock may read 1970 after boot. [pure]
 //!
-//! It moves with the steady clock. A start continues it at the last recorded point, plus the time that the wall clock says has
-//! passed since, provided the wall clock could be believed then and now. So nothing ends early because a clock was
-//! wrong and was set later; where no clock ran meanwhile, what was off does not count.
+//! The timeline advances with the monotonic clock. After a restart it resumes at the last recorded point. It adds the
+//! downtime according to the wall clock, if that clock was plausible both then and now. A wrong clock that is corrected
+//! later therefore never expires anything early. Without a working clock, downtime does not count.
 //!
-//! Where the wall clock is right from the first start on, the line is the wall clock's Unix time.
+//! If the wall clock has been correct since the first start, the timeline equals Unix time.
 
-/// 2024-01-01T00:00:00Z in milliseconds: a wall clock before it has not been set since boot.
+/// 2024-01-01T00:00:00Z in Unix milliseconds. An earlier wall clock time means that the clock has not been set since
+/// boot.
 pub const BELIEVABLE_MS: i64 = 1_704_067_200_000;
 
-/// Bytes of an encoded reading.
+/// Size of an encoded [`TimeSample`], in bytes.
 pub const READING_LEN: usize = 16;
 
-/// Where the line and the wall clock stood at one moment. To be recorded now and then: what came after the last record
-/// is counted by the wall clock alone.
+/// The timeline and the wall clock at the same moment. Samples are stored periodically; after a restart, only the wall
+/// clock measures the time since the last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reading {
-    /// Milliseconds on the line.
+    /// Position on the timeline, in milliseconds.
     pub line_ms: u64,
-    /// Unix time in milliseconds as the wall clock said.
+    /// Wall clock time in Unix milliseconds.
     pub wall_ms: i64,
 }
 
 impl Reading {
-    /// Both numbers, little-endian.
+    /// Encodes both times as little-endian integers.
     pub fn encode(&self) -> [u8; READING_LEN] {
         let mut out = [0; READING_LEN];
         out[..8].copy_from_slice(&self.line_ms.to_le_bytes());
@@ -31,14 +32,14 @@ impl Reading {
         out
     }
 
-    /// `None`: not as long as one.
+    /// Decodes a sample. Returns `None` if `bytes` has the wrong length.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (line, wall) = bytes.split_first_chunk()?;
         Some(Self { line_ms: u64::from_le_bytes(*line), wall_ms: i64::from_le_bytes(wall.try_into().ok()?) })
     }
 }
 
-/// What of the line is found on disk at a start.
+/// The timeline state recovered from disk at startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
     last: Option<Reading>,
@@ -46,19 +47,19 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// A recorded reading, in the order of the records.
+    /// Adds a stored sample. Call it in the order of the records.
     pub fn reading(&mut self, reading: Reading) {
         self.at_least(reading.line_ms);
         self.last = Some(reading);
     }
 
-    /// The line had reached this point.
+    /// Records that the timeline had reached at least `line_ms`.
     pub fn at_least(&mut self, line_ms: u64) {
         self.at_least = self.at_least.max(Some(line_ms));
     }
 }
 
-/// The line of one run of the process. Never goes back, also against what was recorded before.
+/// The timeline of one run of the process. It never goes backward, even relative to earlier runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeLine {
     start_ms: u64,
@@ -66,7 +67,7 @@ pub struct TimeLine {
 }
 
 impl TimeLine {
-    /// Continues what was recorded, or begins a line, at Unix time `wall_ms`.
+    /// Resumes the restored timeline, or starts a new one. `wall_ms` is the current Unix time.
     pub fn start(restored: &Restored, wall_ms: i64) -> Self {
         let wall = u64::try_from(wall_ms).unwrap_or(0);
         let off = restored.last.filter(|then| then.wall_ms >= BELIEVABLE_MS && wall_ms >= BELIEVABLE_MS).map(|then| {
@@ -80,12 +81,12 @@ impl TimeLine {
         Self { start_ms, away_ms: start_ms - restored.at_least.unwrap_or(start_ms) }
     }
 
-    /// How long nothing ran before the start, as the wall clock says. If that is very long, the clock may be wrong.
+    /// Returns the downtime before this start, according to the wall clock. A very large value suggests a wrong clock.
     pub fn away_ms(&self) -> u64 {
         self.away_ms
     }
 
-    /// Where it is `elapsed_ms` after its start by the steady clock.
+    /// Returns the time on the timeline `elapsed_ms` after the start, as measured by the monotonic clock.
     pub fn at(&self, elapsed_ms: u64) -> u64 {
         self.start_ms.saturating_add(elapsed_ms)
     }
@@ -128,7 +129,7 @@ mod tests {
         let line = TimeLine::start(&Restored::default(), 5_000);
         let last = line.at(HOUR);
         assert_eq!(TimeLine::start(&restored(&[(last, 5_000 + HOUR as i64)]), NOW).at(0), last);
-        // Set while it ran: from then on, the time it was off counts.
+        // The clock was set while the process ran, so later downtime counts.
         assert_eq!(TimeLine::start(&restored(&[(last, NOW)]), NOW + 9).at(0), last + 9);
     }
 

@@ -1,5 +1,4 @@
-//! The journal's thread: takes what waits, writes it, syncs when somebody waits for that, and gets over a disk
-//! that refuses.
+//! Runs the journal's writer thread, which writes queued records, syncs on request and recovers from disk errors.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,33 +15,33 @@ use tidegate_common::sys::files::DirLock;
 use tidegate_common::sys::pulse::Work;
 use tidegate_common::sys::tasks::panic_message;
 
-/// What nobody waits for is on disk after this time.
+/// Delay after which records are synced even if no caller has requested it.
 const SYNC_AFTER: Duration = Duration::from_secs(1);
 
-/// First and longest wait before a disk that refused is tried again: the gateway comes back within 5 s of the disk.
+/// Initial and maximum delay before retrying a failed disk. The gateway recovers within 5 s after the disk does.
 const RETRY_MIN: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
 const RETRY_MAX: Duration = Duration::from_secs(4);
 
-/// The thread's own.
+/// The state of the journal's writer thread.
 pub struct Writer {
     shared: Arc<Shared>,
     log: Log,
-    /// Position of what was written last.
+    /// Position of the last record written.
     written: u64,
-    /// The same of what is durable.
+    /// Position of the last durable record.
     settled: u64,
-    /// When what is unsynced must be synced, or what no frame vouches for be noted.
+    /// Deadline for the next sync or sync marker.
     due: Option<Instant>,
-    /// How long to wait after the next failure.
+    /// Retry delay to use after the next failure.
     retry: Duration,
-    /// What the log was told of a disk that refuses.
+    /// Suppresses repeated log lines about the same disk error.
     news: News,
     gather: Option<Gather>,
-    /// Nobody else uses the directory as long as the thread lives.
+    /// Locks the directory against other processes while the thread runs.
     _lock: DirLock,
 }
 
-/// However the thread ends, nobody waits for it.
+/// Wakes all waiters when the writer thread exits, even after a panic.
 struct Last(Arc<Shared>);
 
 impl Drop for Last {
@@ -56,7 +55,7 @@ impl Drop for Last {
     }
 }
 
-/// What there is to do.
+/// The queued requests and state for one iteration of the writer thread.
 struct Turn {
     chunks: VecDeque<Chunk>,
     appends: usize,
@@ -66,13 +65,12 @@ struct Turn {
 }
 
 impl Writer {
-    /// To be run in a thread of its own.
     pub fn new(shared: Arc<Shared>, log: Log, lock: DirLock) -> Self {
         let news = News::default();
         Self { shared, log, written: 0, settled: 0, due: None, retry: RETRY_MIN, news, gather: None, _lock: lock }
     }
 
-    /// Runs until the journal is closed and all is written.
+    /// Runs until the journal is closed and all queued records are written.
     pub fn run(mut self) {
         let last = Last(self.shared.clone());
         let work = Work::new(format!("journal {}", self.log.dir.display()));
@@ -83,7 +81,8 @@ impl Writer {
                 break;
             }
             let closed = turn.closed;
-            // The thread is joined at the end only: one that died of a panic would leave a journal that takes and never answers.
+            // Catch panics: the thread is joined only on close, so if it died, the journal would accept appends and
+            // never confirm them.
             let done = catch_unwind(AssertUnwindSafe(|| self.turn(turn)));
             let done = done.unwrap_or_else(|panic| Err(io::Error::other(panic_message(panic.as_ref()))));
             if let Err(e) = done {
@@ -121,7 +120,7 @@ impl Writer {
             }
         }
         self.tell_written();
-        // Looked at again: who appended this has begun to wait meanwhile.
+        // Check again, because the caller may have requested a sync during the write.
         let wanted = turn.wanted.max(self.shared.lock().wanted) > self.settled;
         let held = matches!(turn.phase, Phase::Holed(_));
         let overdue = self.due.is_some_and(|d| d <= Instant::now());
@@ -167,7 +166,7 @@ impl Writer {
         self.shared.lock().tidied(bytes);
         self.shared.meter.failing.set(0);
         self.shared.room.notify_waiters();
-        tracing::debug!(dir = %self.log.dir.display(), bytes, "the journal is tidied");
+        tracing::debug!(dir = %self.log.dir.display(), bytes, "compacted the journal");
     }
 
     fn fail(&mut self, reason: &str) {
@@ -182,12 +181,12 @@ impl Writer {
             tracing::error!(
                 dir,
                 reason,
-                "the journal cannot be written; nothing is answered until everything alive is written anew"
+                "cannot write the journal; no changes are acknowledged until it has been rewritten"
             );
         }
         let reason: Arc<str> = reason.into();
         let mut state = self.shared.lock();
-        // Whatever was appended and is not durable is covered by the rewriting, which is appended after it.
+        // The rewrite comes later in the log and covers every append that is not durable yet.
         self.written = state.appended;
         state.failed(reason.clone(), Instant::now() + wait, self.log.bytes());
         self.shared.tell(|p| p.failing = Some(reason.clone()));
@@ -213,7 +212,7 @@ impl Writer {
         self.shared.tell_whether_due();
     }
 
-    /// Waits for something to do.
+    /// Blocks until there is work for the writer thread.
     fn next_turn(&mut self) -> Turn {
         let shared = self.shared.clone();
         let mut state = shared.lock();
@@ -242,7 +241,8 @@ impl Writer {
             let until = match &state.phase {
                 Phase::Failing(_, at) => Some(*at),
                 Phase::Sound => self.due,
-                // Somebody else's turn, with no time of its own: a `due` that has passed would keep the thread awake.
+                // Only a caller can advance these phases. Ignore `due`, because an expired deadline would cause a busy
+                // loop.
                 Phase::Ready(_) | Phase::Rewriting | Phase::Holed(_) => None,
             };
             let at_most = until.map(|u| u.saturating_duration_since(now));

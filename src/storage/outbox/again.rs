@@ -1,35 +1,37 @@
-//! Which confirmed events are kept for a while, and read once more: a cluster that confirmed them may die before it has passed them on. [pure]
+//! Tracks recently confirmed events for redelivery after a failover. A cluster may fail after confirming events but
+//! before passing them on. [pure]
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::Seq;
 
-/// So many positions are remembered within the time that counts.
+/// Number of confirmed positions that are sampled per retention period.
 const POSITIONS: u32 = 16;
 
-/// See the module. By default nothing is kept.
+/// The range of confirmed events that stays on disk for redelivery. Empty by default.
 #[derive(Debug, Default)]
 pub struct Again {
-    /// What was confirmed so shortly before the last confirmation counts.
+    /// Retention period, measured backward from the last confirmation.
     keep: Duration,
-    /// How far was confirmed at which time, oldest first: one from before the time that counts, if any is known, and those within it.
+    /// Samples of the confirmed position, oldest first. Holds those within the retention period and at most one from
+    /// before it.
     positions: VecDeque<(Instant, Seq)>,
-    /// When something was confirmed last.
+    /// Time of the last confirmation.
     last: Option<Instant>,
-    /// Reading goes on from here, …
+    /// First sequence number of the running redelivery.
     from: Seq,
-    /// … until this is passed.
+    /// Last sequence number of the running redelivery, or 0 if none is running.
     until: Seq,
 }
 
 impl Again {
-    /// From now on so much is kept.
+    /// Sets how long confirmed events are retained.
     pub fn keep(&mut self, keep: Duration) {
         self.keep = keep;
     }
 
-    /// Everything up to `confirmed` is confirmed.
+    /// Records that all events up to `confirmed` are confirmed.
     pub fn confirmed(&mut self, confirmed: Seq, now: Instant) {
         self.last = Some(now);
         if self.positions.back().is_none_or(|(at, _)| now - *at >= self.keep / POSITIONS) {
@@ -40,20 +42,20 @@ impl Again {
         }
     }
 
-    /// Everything up to here is needed no more.
+    /// Returns the highest sequence number that has left the retention period.
     fn passed(&self) -> Seq {
         let counts = |at: Instant| self.last.is_some_and(|last| last - at < self.keep);
-        // What was confirmed before this process began may count as well.
+        // Events confirmed before this process started may still be within the period.
         self.positions.front().filter(|(at, _)| !counts(*at)).map_or(0, |(_, through)| *through)
     }
 
-    /// Whether confirmed events up to `last` have to stay on disk.
+    /// Returns whether confirmed events up to `last` must stay on disk.
     pub fn needs(&self, last: Seq) -> bool {
-        // What is being read once more stays, also when nothing new is kept any more.
+        // Events of a running redelivery stay even if retention was switched off.
         self.until > 0 && last >= self.from || !self.keep.is_zero() && last > self.passed()
     }
 
-    /// What counts is read once more, from the returned sequence on; `confirmed`: everything up to here is.
+    /// Starts redelivering the retained events up to `confirmed`. Returns the sequence number at which reading resumes.
     pub fn go_back(&mut self, confirmed: Seq) -> Seq {
         if !self.keep.is_zero() {
             self.from = self.begin(confirmed + 1).min(self.passed() + 1);
@@ -62,14 +64,14 @@ impl Again {
         self.begin(confirmed + 1)
     }
 
-    /// What was read again has arrived up to here.
+    /// Records that redelivered events up to `through` are confirmed.
     pub fn arrived(&mut self, through: Seq) {
         if through >= self.until {
             self.until = 0;
         }
     }
 
-    /// Where reading begins, if `first` is the first that is not confirmed.
+    /// Returns the sequence number at which reading starts, given the `first` unconfirmed one.
     pub fn begin(&self, first: Seq) -> Seq {
         if self.until > 0 { self.from.min(first) } else { first }
     }
@@ -84,7 +86,7 @@ mod tests {
     const KEEP: Duration = Duration::from_secs(60);
 
     proptest! {
-        /// Whatever was confirmed within the time that counts is kept and read again, and not much more.
+        /// Everything confirmed within the redelivery window is kept and read again, and little else.
         #[test]
         fn what_counts_is_kept_and_read_again(steps in prop::collection::vec((0..20_000u64, 1..50u64), 1..60)) {
             let (start, mut ms, mut through) = (Instant::now(), 0, 0);
@@ -131,7 +133,7 @@ mod tests {
         assert!(!again.needs(10));
     }
 
-    /// What was confirmed before the process began is not known: all that is on disk counts.
+    /// Confirmation times from before the restart are unknown, so everything on disk is within the window.
     #[test]
     fn after_a_start_everything_counts() {
         let mut again = Again::default();

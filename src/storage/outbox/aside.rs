@@ -1,4 +1,4 @@
-//! The way out for events that can never be delivered: among the dead letters, and then into the ledger.
+//! Moves undeliverable events to the dead letters and then records them in the loss log.
 
 use std::io;
 use std::sync::Arc;
@@ -7,14 +7,15 @@ use super::lane::Lane;
 use super::ledger::{Loss, Reason};
 use super::{Reader, Seq, Stored};
 
-/// Takes events out of a lane that can never be delivered as they are. Cheap to clone.
+/// Moves undeliverable events from one lane to the dead letters. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Aside(Arc<Lane>);
 
-/// Why an event could not be set aside.
+/// A failure to store an undeliverable event as a dead letter.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "event {seq} cannot be delivered ({why}), and cannot be set aside either: {reason}. It and what follows stay in the outbox"
+    "event {seq} is undeliverable ({why}) and cannot be saved as a dead letter: {reason}. It stays in the outbox and \
+     blocks later events"
 )]
 pub struct AsideError {
     pub seq: Seq,
@@ -23,18 +24,18 @@ pub struct AsideError {
 }
 
 impl Reader {
-    /// Where events of this lane go that can never be delivered.
+    /// Returns a writer that moves this lane's undeliverable events to the dead letters.
     pub fn aside(&self) -> Aside {
         Aside(self.lane.clone())
     }
 }
 
 impl Aside {
-    /// Writes `stored` down as a dead letter because of `why`. When this returns, that is on disk, and the event has left its
-    /// lane. Not undone when dropped.
+    /// Saves `stored` as a dead letter with the reason `why`. On return, the dead letter is on disk and the event has
+    /// left its lane. Dropping the future does not cancel the move.
     pub async fn put(&self, stored: Stored, why: String) -> Result<(), AsideError> {
         let (lane, seq, reason) = (self.0.clone(), stored.seq, why.clone());
-        // Blocking, and not on a thread that has connections to serve.
+        // Keep blocking I/O off the threads that serve connections.
         let done = tokio::task::spawn_blocking(move || lane.set_aside(&stored, &reason)).await;
         let done = done.map_err(io::Error::other).and_then(|done| done);
         done.map_err(|e| AsideError { seq, why, reason: e.to_string() })
@@ -44,11 +45,11 @@ impl Aside {
 impl Lane {
     fn set_aside(&self, stored: &Stored, reason: &str) -> io::Result<()> {
         self.settings.dead.put(&self.name, stored, reason, self.clock.unix_ms())?;
-        tracing::error!(lane = self.name, seq = stored.seq, reason, "an event is set aside as a dead letter");
+        tracing::error!(lane = self.name, seq = stored.seq, reason, "moved an undeliverable event to the dead letters");
         self.pass_letter(stored.seq)
     }
 
-    /// Enters the sequences of letters into the ledger that are not there, because the process ended between the two.
+    /// Adds dead letters that are missing from the loss log, because the process stopped between the two writes.
     pub fn pass_letters(&self) -> io::Result<()> {
         let last = self.book().last;
         let sequences = self.settings.dead.sequences(&self.name).into_iter().filter(|seq| *seq <= last);

@@ -1,21 +1,21 @@
-//! Blocks: how events lie in a store's values. [pure]
+//! Encodes events into blocks, the values stored in an outbox segment. [pure]
 //!
 //! ```text
 //! magic "TGB" + version u8 · crc32 u32 of all that follows · payload length u32 · kind u8 · form u8 · parts u16 · part u16 ·
 //! opened length u16 · count u32 · tag u64 · first u64 · group u64 · group length u32 · accepted i64 (ms)  · payload
 //! ```
-//! Version 1 has events as they are, and zeros for `form` and `opened length`. Version 2 is written where they are compressed or
-//! encrypted, and there alone, so that an earlier program reads everything else.
+//! Version 1 stores events unchanged, with zeros for `form` and `opened length`. Version 2 is used only for compressed
+//! or encrypted blocks, so that older releases can read everything else.
 //!
-//! All numbers are little-endian. `tag` names the stream: a random number that never leaves the disk, so that no
-//! device can make bytes that pass for a block. A commit (`group`) becomes one or more blocks; each says which
-//! sequences the whole commit has, so that a reader can tell a commit that was cut off (never acknowledged) from
-//! damage to one that was completed: commits follow each other, so a block of a later one proves all earlier ones.
+//! All numbers are little-endian. `tag` identifies the stream. It is a random number that never leaves the disk, so a
+//! device cannot forge a block. A commit (`group`) consists of one or more blocks, each of which records the sequence
+//! range of the whole commit. This lets a reader tell a torn commit, which was never acknowledged, from damage to a
+//! completed one. Commits are sequential, so a block of a later commit proves that all earlier ones completed.
 //!
-//! An event that is larger than a value is cut into parts, one block each, that share its sequence.
+//! An event that exceeds the value size is split into parts, one per block, with the same sequence number.
 //!
-//! A block of kind 2 (in version 2) has events with gaps between them, as they are left when a store is thinned out: each of them
-//! has its sequence u64 and its own accepted i64 before it.
+//! A block of kind 2 (version 2 only) holds the non-consecutive events that remain after a segment is thinned. Each is
+//! prefixed with its sequence number (u64) and acceptance time (i64).
 
 use bytes::Bytes;
 
@@ -23,110 +23,105 @@ use super::codec::{Codec, Sealer, Unopened};
 use super::{Seq, Stored};
 use tidegate_common::event::record;
 
-/// Largest value in a store. sled keeps nine of these in one page below the 128 KB from which on it would
-/// use blob files, which it never syncs.
+/// Maximum size of a sled value, in bytes. Nine of these in one page stay below 128 KB, the size at which sled switches
+/// to blob files, which it never syncs.
 pub const VALUE_BYTES_MAX: usize = 14 * 1024;
 
-/// Bytes before the payload.
+/// Size of a block's header, in bytes.
 pub const HEAD: usize = 60;
 
-/// Most payload of one block.
+/// Maximum payload of one block, in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - HEAD;
 
-/// Largest record that can be cut into parts (their count is 16 bits wide).
+/// Maximum size of an event record in bytes, limited by the 16-bit part count.
 pub const RECORD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX * u16::MAX as usize;
 
-/// The first bytes of every block; the last of them is the format's version.
+/// The magic bytes that start every block. The last byte is the format version.
 const MAGIC: [[u8; 4]; 2] = [*b"TGB\x01", *b"TGB\x02"];
 
 const KIND_EVENTS: u8 = 0;
 const KIND_PART: u8 = 1;
 const KIND_SCATTERED: u8 = 2;
 
-/// Where in the head it stands what a block is and where it belongs.
+/// Offset of the header fields that identify a block and its position. Encryption authenticates the header from here
+/// on.
 const PLACE: usize = 12;
 
-/// So many values' worth of events are compressed together; if they do not fit into one then, each value's worth alone. At most
-/// 64 KiB, for `opened length`.
+/// Number of values' worth of events that are compressed together. If the result exceeds one value, each is compressed
+/// separately. The total must fit the 16-bit `opened length`.
 const COMPRESSED_VALUES: usize = 4;
 
-/// Sequence and time before an event of a scattered block.
+/// Size in bytes of the sequence number and time that precede each event in a scattered block.
 const SCATTERED_HEAD: usize = 16;
 
-/// What a block says of itself.
+/// The decoded header of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// Sequence of its first event, or of the event it is a part of.
+    /// Sequence number of the block's first event, or of the event that it is a part of.
     pub first: Seq,
-    /// Sequence of its last event.
+    /// Sequence number of the block's last event.
     pub last: Seq,
-    /// How many events it has: fewer than that where there are gaps between them.
+    /// Number of events in the block. In a scattered block it can be less than the sequence range.
     pub events: u64,
-    /// There may be gaps between its events.
+    /// Whether the sequence numbers of the events may have gaps.
     pub scattered: bool,
-    /// Which part of one large event; `(0, 1)` for a block of whole events.
+    /// Part index and part count of a split event; `(0, 1)` for a block of whole events.
     pub part: (u16, u16),
-    /// First and last sequence of the commit it belongs to.
+    /// First and last sequence number of the block's commit.
     pub group: (Seq, Seq),
-    /// When the commit was made, ms since 1970.
+    /// Time of the commit, in Unix milliseconds.
     pub accepted_ms: i64,
-    /// Length of the payload.
+    /// Length of the stored payload, in bytes.
     pub payload: usize,
-    /// The same once it is opened.
+    /// Length of the payload after decryption and decompression, in bytes.
     pub opened: usize,
-    /// How it is compressed and encrypted; 0: not at all.
+    /// Flags for compression and encryption; 0 for a plain payload.
     pub form: u8,
 }
 
 impl Head {
-    /// It is a part of one large event.
+    /// Returns whether the block holds one part of a split event.
     pub fn is_part(&self) -> bool {
         self.part.1 > 1
     }
 
-    /// Length of the whole block.
+    /// Returns the size of the block in bytes, including its header.
     pub fn total(&self) -> usize {
         HEAD + self.payload
     }
 }
 
-/// Why bytes are not a block.
+/// The reason why bytes cannot be parsed as a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
-    /// The bytes end before the block does.
-    #[error("the block is cut short")]
+    #[error("the block is truncated")]
     Short,
-    /// It does not start as a block does.
-    #[error("these bytes are no block")]
+    #[error("the data does not start with a block's magic bytes")]
     Magic,
-    /// The checksum does not match.
     #[error("the block's checksum is wrong: the bytes were changed after they were written")]
     Checksum,
-    /// The block is one of another outbox or lane.
-    #[error("the block belongs to another stream")]
+    #[error("the block belongs to another outbox or lane")]
     Foreign,
-    /// The checksum is right and the content is not.
-    #[error("the block's fields do not fit together")]
+    /// The checksum matches, but the header's values are invalid.
+    #[error("the block's header fields are inconsistent")]
     Malformed,
 }
 
-/// A block ready to be stored.
+/// An encoded block that is ready to be written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packed {
-    /// Sequence of its first event.
     pub first: Seq,
-    /// Sequence of its last event.
     pub last: Seq,
-    /// Which part of one large event, and of how many.
+    /// Part index and part count of a split event; `(0, 1)` otherwise.
     pub part: (u16, u16),
-    /// Head and payload, as they are stored.
+    /// Header and payload in their stored form.
     pub bytes: Bytes,
-    /// The payload alone, as readers want it.
+    /// The payload before compression and encryption, for readers.
     pub payload: Bytes,
 }
 
 impl Packed {
-    /// Its key in the store: sorts by sequence, then part.
+    /// Returns the block's key in sled. Keys sort by sequence number, then by part.
     pub fn key(&self) -> [u8; 10] {
         let mut key = [0; 10];
         key[..8].copy_from_slice(&self.first.to_be_bytes());
@@ -135,27 +130,26 @@ impl Packed {
     }
 }
 
-/// What all blocks of a commit share.
+/// The header fields that all blocks of one commit share.
 #[derive(Clone, Copy, Debug)]
 pub struct Group {
-    /// The stream's tag.
+    /// Random number that identifies the stream.
     pub tag: u64,
-    /// Sequence of its first event.
+    /// Sequence number of the commit's first event.
     pub first: Seq,
-    /// Its number of events.
     pub len: u32,
-    /// When it was made, ms since 1970.
+    /// Time of the commit, in Unix milliseconds.
     pub accepted_ms: i64,
 }
 
 impl Group {
-    /// Its first and last sequence.
+    /// Returns the first and last sequence number of the commit.
     fn span(&self) -> (Seq, Seq) {
         (self.first, self.first + u64::from(self.len.max(1)) - 1)
     }
 }
 
-/// Packs `records`, one per event, into blocks: as few as possible, in order.
+/// Packs `records`, one per event, into as few blocks as possible, preserving their order.
 pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item = &'a [u8]>) -> Vec<Packed> {
     let mut packer = Packer::new(group, sealer, false);
     (group.first..).zip(records).for_each(|(seq, record)| packer.push(seq, group.accepted_ms, record));
@@ -163,7 +157,7 @@ pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item =
     packer.out
 }
 
-/// Packs events that have gaps between them. Not for a plain [`Sealer`]: earlier versions do not know such blocks.
+/// Packs events whose sequence numbers have gaps. Do not use a plain [`Sealer`]: format version 1 has no such blocks.
 pub fn scatter(tag: u64, sealer: Sealer<'_>, events: &[Stored]) -> Vec<Packed> {
     let mut packer = Packer::new(&Group { tag, first: 0, len: 0, accepted_ms: 0 }, sealer, true);
     events.iter().for_each(|event| packer.push(event.seq, event.accepted_ms, &event.record));
@@ -175,13 +169,13 @@ struct Packer<'a> {
     group: Group,
     sealer: Sealer<'a>,
     scattered: bool,
-    /// Most payload of the open block.
+    /// Maximum payload of the open block, in bytes.
     room: usize,
     out: Vec<Packed>,
-    /// The open block: space for its head, and the payload so far.
+    /// The block being filled: space for its header, followed by the payload so far.
     open: Vec<u8>,
     count: u32,
-    /// Its first and last sequence, and the time of the first.
+    /// First and last sequence number of the open block.
     span: (Seq, Seq),
     accepted_ms: i64,
 }
@@ -194,7 +188,7 @@ impl<'a> Packer<'a> {
         Self { group: *group, sealer, scattered, room, out, open, count: 0, span: (0, 0), accepted_ms: 0 }
     }
 
-    /// A payload of so many bytes fits into a value whatever is in it.
+    /// Returns the payload size that always fits into a value, even if it does not compress.
     fn sure(&self) -> usize {
         PAYLOAD_BYTES_MAX - self.sealer.added_bytes()
     }
@@ -224,9 +218,9 @@ impl<'a> Packer<'a> {
 
     fn push_parts(&mut self, seq: Seq, accepted_ms: i64, record: &[u8]) {
         (self.span, self.accepted_ms) = ((seq, seq), accepted_ms);
-        // Two parts at least, or it would pass for a block with what scattered events have before them.
+        // Use at least two parts. A single part would be parsed as a scattered block, whose events have a prefix.
         let sure = self.sure().min(record.len() - 1);
-        // The writer refuses records over RECORD_BYTES_MAX.
+        // The writer rejects records larger than RECORD_BYTES_MAX.
         let parts = u16::try_from(record.len().div_ceil(sure)).unwrap_or(u16::MAX);
         for (part, payload) in (0..parts).zip(record.chunks(sure)) {
             let mut bytes = Vec::with_capacity(HEAD + payload.len());
@@ -243,17 +237,17 @@ impl<'a> Packer<'a> {
         }
         let (open, count) = (std::mem::take(&mut self.open), std::mem::take(&mut self.count));
         if let Err((head, payload)) = self.finish(open, count, (0, 1)) {
-            // It did not become as small as hoped.
+            // The payload did not compress enough, so repack it into smaller blocks.
             let sure = self.sure();
             let room = std::mem::replace(&mut self.room, sure);
-            let events = events(&head, &payload).unwrap_or_default(); // put together just now
+            let events = events(&head, &payload).unwrap_or_default(); // cannot fail: we just encoded it
             events.iter().for_each(|event| self.push(event.seq, event.accepted_ms, &event.record));
             self.close();
             self.room = room;
         }
     }
 
-    /// Makes a block of `open`, or gives its payload back if that does not fit into a value.
+    /// Encodes `open` as a block. Returns the header and payload instead if the result does not fit into a value.
     fn finish(&mut self, open: Vec<u8>, count: u32, part: (u16, u16)) -> Result<(), (Head, Bytes)> {
         let len = open.len() - HEAD;
         let mut head = Head {
@@ -291,7 +285,7 @@ impl<'a> Packer<'a> {
         Ok(())
     }
 
-    /// Writes the whole head, with the checksum.
+    /// Writes the block's header, including the checksum.
     fn sign(&self, head: &Head, mut bytes: Vec<u8>) -> Vec<u8> {
         self.write(head, &mut bytes);
         let crc = crc32fast::hash(&bytes[8..]);
@@ -299,7 +293,7 @@ impl<'a> Packer<'a> {
         bytes
     }
 
-    /// Writes the head but for its checksum.
+    /// Writes all header fields except the checksum.
     fn write(&self, head: &Head, bytes: &mut [u8]) {
         let kind = match (head.part.1 > 1, head.scattered) {
             (true, _) => KIND_PART,
@@ -325,7 +319,7 @@ impl<'a> Packer<'a> {
     }
 }
 
-/// Reads and checks the block at the start of `bytes`.
+/// Parses and validates the block at the start of `bytes`.
 pub fn parse(bytes: &[u8], tag: u64) -> Result<Head, BlockError> {
     let start = &bytes[..bytes.len().min(4)];
     let Some(version) = MAGIC.iter().position(|magic| magic.starts_with(start)) else { return Err(BlockError::Magic) };
@@ -367,7 +361,7 @@ pub fn parse(bytes: &[u8], tag: u64) -> Result<Head, BlockError> {
     Ok(Head { first, last, events, scattered, part, group, accepted_ms, payload, opened, form })
 }
 
-/// The payload of a block that [`parse`] has taken, as it was before it was compressed and encrypted.
+/// Decrypts and decompresses the payload of a block that [`parse`] has accepted.
 pub fn open(block: &Bytes, head: &Head, codec: &Codec) -> Result<Bytes, Unopened> {
     let stored = block.slice(HEAD..head.total());
     if head.form == 0 {
@@ -376,7 +370,7 @@ pub fn open(block: &Bytes, head: &Head, codec: &Codec) -> Result<Bytes, Unopened
     codec.open(head.form, head.opened, &block[PLACE..HEAD], &stored).map(Bytes::from)
 }
 
-/// The events of an opened payload, without copying. `None`: they do not fill it exactly.
+/// Splits a decoded payload into events without copying. Returns `None` if the payload does not match the header.
 pub fn events(head: &Head, payload: &Bytes) -> Option<Vec<Stored>> {
     let (mut out, mut at) = (Vec::new(), 0);
     let mut next = (head.first, head.accepted_ms);
@@ -397,7 +391,7 @@ pub fn events(head: &Head, payload: &Bytes) -> Option<Vec<Stored>> {
     (out.len() as u64 == head.events && ends == Some((head.first, head.last))).then_some(out)
 }
 
-/// The fields of a head; it is long enough for all of them.
+/// Reads fixed-size fields from a block header whose length was already checked.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -408,16 +402,16 @@ impl Fields<'_> {
     }
 }
 
-/// What [`find`] came upon.
+/// The result of searching for a block with [`find`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// A good block of this stream at this offset.
+    /// A valid block of this stream starts at the given offset.
     Block(usize, Head),
-    /// What starts at this offset may be a block once more bytes are there.
+    /// A block may start at the given offset, but more bytes are needed to tell.
     More(usize),
 }
 
-/// The next good block in `bytes` at or after `from`, whatever lies around it.
+/// Finds the next valid block in `bytes` at or after `from`, skipping any other data.
 pub fn find(bytes: &[u8], from: usize, tag: u64) -> Found {
     let mut at = from.min(bytes.len());
     while let Some(skip) = bytes[at..].iter().position(|&b| b == MAGIC[0][0]) {
@@ -452,7 +446,7 @@ mod tests {
         Group { tag: TAG, first, len: u32::try_from(len).unwrap(), accepted_ms: -5 }
     }
 
-    /// Puts packed blocks together again as a reader does.
+    /// Reassembles packed blocks as a reader does.
     fn unpack(blocks: &[Packed], codec: &Codec) -> Vec<(Seq, Vec<u8>)> {
         let mut out: Vec<(Seq, Vec<u8>)> = Vec::new();
         for block in blocks {
@@ -479,7 +473,7 @@ mod tests {
         pack(group, Codec::default().sealer(), records)
     }
 
-    /// Every way to write.
+    /// Returns every combination of compression and encryption.
     fn codecs() -> &'static [Codec; 4] {
         static ALL: LazyLock<[Codec; 4]> = LazyLock::new(|| {
             let dir = tempfile::tempdir().unwrap();
@@ -516,7 +510,7 @@ mod tests {
         }
     }
 
-    /// What somebody has put into another place with the right checksum is not taken for what belongs there.
+    /// An encrypted block moved to another position is rejected even with a valid checksum.
     #[test]
     fn an_encrypted_block_opens_in_its_place_alone() {
         let codec = &codecs()[2];
@@ -569,7 +563,7 @@ mod tests {
             let codec = &codecs()[way];
             let mut records: Vec<_> = lens.iter().enumerate().map(|(i, &len)| record(len, i as u8)).collect();
             if noisy {
-                // Nothing that could be made smaller.
+                // Incompressible data.
                 let mut noise = 1_u32;
                 records.iter_mut().flat_map(|record| &mut record[4..]).for_each(|byte| {
                     noise = noise.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);

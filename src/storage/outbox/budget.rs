@@ -1,4 +1,4 @@
-//! The disk space of all lanes together: reserved before it is used, so that it is never exceeded.
+//! Limits the disk space of all lanes together. Space is reserved before it is used, so the limit is never exceeded.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,42 +8,42 @@ use std::time::Instant;
 use super::room::Room;
 use tidegate_common::sys::files;
 
-/// Space that is left free on the file system: the machine's other programs, and our own small files,
-/// go on when the outbox may not. On a small file system a sixteenth of the budget is enough.
+/// Bytes that the outbox leaves free on the file system, for other programs and its own metadata files. A small outbox
+/// leaves a sixteenth of its budget instead.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 
-/// Part of the budget that drained stores, kept for repeated events, may fill: a half.
+/// Drained segments, kept to detect repeated events, may fill the budget up to this fraction (1/2).
 const KEEP_PART: u64 = 2;
 
-/// Why there is no room.
+/// The reason why a reservation of disk space failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Short {
-    /// What is full, and what would help.
+    /// A message that names the exhausted limit and the remedy.
     pub reason: String,
-    /// So many bytes more would do.
+    /// Additional bytes needed for the reservation to succeed.
     pub missing: u64,
-    /// It is the lane's own limit.
+    /// Whether the lane's own limit was reached.
     pub own: bool,
-    /// It is the file system.
+    /// Whether the file system is out of space.
     pub file_system: bool,
-    /// It is the sender's share: others may store more.
+    /// Whether only the sender's share is exhausted, so that other senders can still append.
     pub share: bool,
 }
 
-/// Space of all lanes.
+/// The disk space budget that all lanes of an outbox share.
 #[derive(Debug)]
 pub struct Budget {
     dir: PathBuf,
     max: AtomicU64,
     free_min: AtomicU64,
     used: AtomicU64,
-    /// Commits leave so much of it: a store is thinned out by writing a smaller one.
+    /// Bytes that commits may not use, because thinning a segment first writes a smaller copy.
     rest: AtomicU64,
     room: Mutex<Room>,
 }
 
 impl Budget {
-    /// A budget of `max` bytes for what lies in `dir`.
+    /// Creates a budget of `max` bytes for the files in `dir`.
     pub fn new(dir: PathBuf, max: u64) -> Self {
         Self {
             dir,
@@ -55,39 +55,37 @@ impl Budget {
         }
     }
 
-    /// From here on `max` bytes. What is there already stays, whether it fits or not.
+    /// Changes the limit to `max` bytes. Existing data stays, even if it exceeds the new limit.
     pub fn set(&self, max: u64) {
         self.max.store(max, Ordering::Relaxed);
         self.free_min.store(FREE_BYTES_MIN.min(max / 16), Ordering::Relaxed);
     }
 
-    /// Commits leave `bytes` of it from here on.
+    /// Sets the headroom: the bytes of the budget that commits may not use.
     pub fn leave(&self, bytes: u64) {
         self.rest.store(bytes, Ordering::Relaxed);
     }
 
-    /// So many bytes in all.
     pub fn max(&self) -> u64 {
         self.max.load(Ordering::Relaxed)
     }
 
-    /// Counts what is there already, whether it fits or not.
+    /// Counts existing data as used, even if it exceeds the limit.
     pub fn add(&self, bytes: u64) {
         self.room().spend(bytes);
         self.used.fetch_add(bytes, Ordering::AcqRel);
     }
 
-    /// What was counted is free again.
+    /// Returns `bytes` of reserved space to the budget.
     pub fn release(&self, bytes: u64) {
         self.used.fetch_sub(bytes.min(self.used()), Ordering::AcqRel);
     }
 
-    /// Bytes counted.
     pub fn used(&self) -> u64 {
         self.used.load(Ordering::Acquire)
     }
 
-    /// What commits may still take, as a part of the whole: 0 is full, be it the budget or the file system.
+    /// Returns the fraction of the budget that commits can still use. It is 0 if the budget or the file system is full.
     pub fn room_ratio(&self) -> f64 {
         let (max, rest) = (self.max(), self.rest.load(Ordering::Relaxed));
         let left = max.saturating_sub(rest).saturating_sub(self.used());
@@ -96,7 +94,7 @@ impl Budget {
         left as f64 / max.max(1) as f64
     }
 
-    /// Bytes that commits may still take, as far as is known without asking the file system again.
+    /// Returns the bytes that commits can still use, based on the cached free space of the file system.
     pub fn left(&self) -> u64 {
         let rest = self.rest.load(Ordering::Relaxed);
         let left = self.max().saturating_sub(rest).saturating_sub(self.used());
@@ -104,29 +102,31 @@ impl Budget {
         self.room().left().map_or(left, |free| left.min(free.saturating_sub(keep)))
     }
 
-    /// Drained stores should go although a repeated event may still need them.
+    /// Returns whether space is so low that drained segments should be deleted, even if deduplication could still use
+    /// them.
     pub fn is_pressed(&self) -> bool {
         self.used() > self.max() / KEEP_PART || self.free().is_some_and(|free| free < 2 * self.free_min())
     }
 
-    /// Reserves `bytes` for a commit, or says what is full.
+    /// Reserves `bytes` for a commit. The error names the limit that was reached.
     pub fn reserve(&self, bytes: u64) -> Result<(), Short> {
         self.take(bytes, self.rest.load(Ordering::Relaxed))
     }
 
-    /// Reserves `bytes` also of what commits leave.
+    /// Reserves `bytes`, using the headroom if necessary.
     pub fn reserve_rest(&self, bytes: u64) -> Result<(), Short> {
         self.take(bytes, 0)
     }
 
-    /// Takes `bytes`, if `rest` are left of the budget and, above what is kept free, on the file system.
+    /// Reserves `bytes` if that leaves `rest` bytes of headroom, both in the budget and above the file system's minimum
+    /// free space.
     fn take(&self, bytes: u64, rest: u64) -> Result<(), Short> {
         let (max, keep) = (self.max().saturating_sub(rest), self.free_min().saturating_add(rest));
         let taken = self.room().take(bytes, keep, Instant::now(), || self.free());
         if let Err(free) = taken {
             let reason = format!(
-                "the file system of {} has {free} bytes left, and {} are kept free; make room on it, or wait until \
-                 the uplink has drained some",
+                "the file system of {} has {free} bytes left, and {} must stay free; free up disk space, or wait \
+                 until the uplink has delivered more events",
                 self.dir.display(),
                 keep
             );
@@ -140,7 +140,8 @@ impl Budget {
         let fits = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= max);
         let Err(used) = self.used.fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) else { return Ok(()) };
         let reason = format!(
-            "{used} of outbox.max_bytes = {} bytes are used; raise it, or wait until the uplink has drained some",
+            "{used} of outbox.max_bytes = {} bytes are used; raise it, or wait until the uplink has delivered more \
+             events",
             self.max()
         );
         Err(Short { reason, missing: used.saturating_add(bytes).saturating_sub(max), ..Short::default() })
@@ -154,13 +155,13 @@ impl Budget {
         self.free_min.load(Ordering::Relaxed)
     }
 
-    /// Lets the disk itself refuse.
+    /// Removes the minimum of free space, so that writes run into a full disk.
     #[cfg(test)]
     pub fn forget_watermark(&self) {
         self.free_min.store(0, Ordering::Relaxed);
     }
 
-    /// `None`: the system does not say; then the disk itself will.
+    /// Returns the file system's free bytes, or `None` if the query fails. A full disk then shows up as a write error.
     fn free(&self) -> Option<u64> {
         files::free_bytes(&self.dir).ok()
     }

@@ -1,13 +1,13 @@
-//! How events lie on disk when they are compressed or encrypted.
+//! Compresses and encrypts events for storage on disk.
 //!
 //! ```text
 //! compressed   one zstd frame
-//! encrypted    key's id u32 · salt [24] · number u32 · ciphertext · tag [16]      of what may be compressed
+//! encrypted    key ID u32 · salt [24] · number u32 · ciphertext · tag [16]      (applied after compression)
 //! ```
-//! The cipher is ChaCha20-Poly1305: a Raspberry Pi 4 has no instructions for AES, and needs none for this. No key is used with a
-//! nonce twice, whatever happens to the process or its disk, because nothing is counted on from one commit to the next: each
-//! has a key of its own, derived (HKDF) from the file's key and 24 random bytes, and numbers its blocks. What a block is and
-//! where it belongs goes into the tag, so that none passes in another one's place.
+//! The cipher is ChaCha20-Poly1305, because a Raspberry Pi 4 has no AES instructions. A key is never used twice with
+//! the same nonce, whatever happens to the process or its disk, because no counter carries over between commits. Each
+//! commit derives its own key (HKDF) from the file's key and 24 random bytes, and numbers its blocks. The tag also
+//! authenticates a block's type and position, so that blocks cannot be swapped.
 
 use std::fmt;
 use std::io;
@@ -21,20 +21,21 @@ use super::keys::{Key, KeyId, Keys};
 use tidegate_common::sys::random;
 use tidegate_config::edge;
 
-/// It is compressed.
+/// Bit in `form` that marks a compressed payload.
 const COMPRESSED: u8 = 1;
-/// It is encrypted.
+/// Bit in `form` that marks an encrypted payload.
 const ENCRYPTED: u8 = 2;
 
-/// What encryption adds.
+/// Bytes that encryption adds to a payload: key ID, salt, block number and tag.
 const LOCK_BYTES: usize = 4 + SALT_BYTES + 4 + TAG_BYTES;
 const SALT_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 
-/// The lowest level: a gateway's processor has other things to do, and higher ones save some percent of what is left.
+/// The fastest regular zstd level. Higher levels save only a few percent more, and a gateway has little CPU to spare.
 const LEVEL: i32 = 1;
 
-/// What is done to events on their way to the disk, and undone on the way back. One for each lane: it works on one at a time.
+/// Compresses and encrypts events for the disk, and reverses both. Each lane has its own codec, because a codec handles
+/// one payload at a time.
 #[derive(Default)]
 pub struct Codec {
     keys: Option<Arc<Keys>>,
@@ -44,7 +45,7 @@ pub struct Codec {
 }
 
 impl Clone for Codec {
-    /// The same for another lane.
+    /// Creates a codec with the same settings and its own zstd contexts.
     fn clone(&self) -> Self {
         Self::of(self.keys.clone(), self.compress)
     }
@@ -56,14 +57,14 @@ impl fmt::Debug for Codec {
     }
 }
 
-/// Why stored bytes cannot be opened.
+/// The reason why a stored payload cannot be decrypted or decompressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unopened {
-    /// Its key is not in the file.
-    #[error("it is encrypted with the key {0}, which outbox.key_file does not have; put that key back into the file")]
+    #[error("the data is encrypted with the key {0}, which is missing from outbox.key_file; put that key back into the \
+         file")]
     Key(KeyId),
-    /// It was changed, or was not written for this place.
-    #[error("it is not what was written here")]
+    /// The payload was modified, or was written for another location.
+    #[error("the stored data is corrupt or was modified")]
     Changed,
 }
 
@@ -77,40 +78,39 @@ impl From<Unopened> for io::Error {
 }
 
 impl Codec {
-    /// What the configuration asks for. Reads the file of keys.
+    /// Creates a codec from the outbox configuration and reads the key file, if there is one.
     pub fn new(config: &edge::Outbox) -> Result<Self, OpenError> {
         let keys = config.key_file.as_deref().map(Keys::read).transpose()?;
         Ok(Self::of(keys.map(Arc::new), config.compress))
     }
 
     fn of(keys: Option<Arc<Keys>>, compress: bool) -> Self {
-        // zstd refuses no level that it has.
+        // Cannot fail, because LEVEL is a valid zstd level.
         let compressor = Mutex::new(Compressor::new(LEVEL).unwrap_or_default());
         Self { keys, compress, compressor, decompressor: Mutex::default() }
     }
 
-    /// Events are written as they are.
     pub fn is_plain(&self) -> bool {
         self.keys.is_none() && !self.compress
     }
 
-    /// Events are encrypted.
     pub fn encrypts(&self) -> bool {
         self.keys.is_some()
     }
 
-    /// The keys that can be read with; the first one writes.
+    /// Returns the IDs of all keys that can decrypt. The first one also encrypts.
     pub fn keys(&self) -> impl Iterator<Item = KeyId> {
         self.keys.iter().flat_map(|keys| keys.ids())
     }
 
-    /// For one commit.
+    /// Returns a sealer for one commit, with a newly derived key if encryption is on.
     pub fn sealer(&self) -> Sealer<'_> {
         let lock = self.keys.as_ref().map(|keys| Lock::new(keys.writing(), random::bytes()));
         Sealer { codec: self, lock, number: 0 }
     }
 
-    /// Undoes what a [`Sealer`] did, to `plain` bytes.
+    /// Decrypts and decompresses `stored`, which must yield `plain` bytes. `place` is the associated data that was
+    /// authenticated with it.
     pub fn open(&self, form: u8, plain: usize, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, Unopened> {
         let opened = if form & ENCRYPTED == 0 { stored.to_vec() } else { self.decrypt(place, stored)? };
         let opened = if form & COMPRESSED == 0 {
@@ -136,13 +136,13 @@ impl Codec {
     }
 }
 
-/// The key of what was sealed, if it is encrypted.
+/// Returns the ID of the key that `stored` is encrypted with, if any.
 pub fn key_of(form: u8, stored: &[u8]) -> Option<KeyId> {
     let id = stored.first_chunk().filter(|_| form & ENCRYPTED != 0)?;
     Some(KeyId(u32::from_le_bytes(*id)))
 }
 
-/// A key for one commit.
+/// An encryption key derived for a single commit.
 struct Lock {
     id: KeyId,
     salt: [u8; SALT_BYTES],
@@ -153,7 +153,7 @@ impl Lock {
     fn new(key: &Key, salt: [u8; SALT_BYTES]) -> Self {
         let info = [b"commit".as_slice(), &salt];
         let derived = key.root.expand(&info, &CHACHA20_POLY1305).map(UnboundKey::from);
-        Self { id: key.id, salt, key: LessSafeKey::new(derived.expect("HKDF gives keys of 32 bytes")) }
+        Self { id: key.id, salt, key: LessSafeKey::new(derived.expect("HKDF can derive a 32-byte key")) }
     }
 }
 
@@ -163,7 +163,7 @@ fn nonce(number: u32) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// Compresses and encrypts what belongs to one commit.
+/// Compresses and encrypts the payloads of one commit.
 pub struct Sealer<'a> {
     codec: &'a Codec,
     lock: Option<Lock>,
@@ -171,33 +171,32 @@ pub struct Sealer<'a> {
 }
 
 impl Sealer<'_> {
-    /// Payloads stay as they are.
     pub fn is_plain(&self) -> bool {
         self.codec.is_plain()
     }
 
-    /// What is added to a payload.
+    /// Returns the number of bytes that encryption adds to each payload.
     pub fn added_bytes(&self) -> usize {
         if self.lock.is_some() { LOCK_BYTES } else { 0 }
     }
 
-    /// Payloads may become smaller.
     pub fn compresses(&self) -> bool {
         self.codec.compress
     }
 
-    /// `payload` compressed; `None`: it stays as it is.
+    /// Compresses `payload`. Returns `None` if compression is off or would not make it smaller.
     pub fn compress(&self, payload: &[u8]) -> Option<Vec<u8>> {
         let small = self.codec.compress.then(|| lock(&self.codec.compressor).compress(payload).ok()).flatten()?;
         (small.len() < payload.len()).then_some(small)
     }
 
-    /// What is to be said of `compressed`.
+    /// Returns the `form` flags to store with a payload.
     pub fn form(&self, compressed: bool) -> u8 {
         u8::from(compressed) * COMPRESSED + u8::from(self.lock.is_some()) * ENCRYPTED
     }
 
-    /// Adds `body` to `out`, whose last bytes from `place` on say what it is and where it belongs.
+    /// Appends `body` to `out`, encrypted if there is a key. The bytes of `out` from offset `place` on are
+    /// authenticated with it.
     pub fn put(&mut self, body: &[u8], out: &mut Vec<u8>, place: usize) {
         let Some(lock) = &self.lock else { return out.extend_from_slice(body) };
         let said = out.len();
@@ -209,8 +208,8 @@ impl Sealer<'_> {
         let (before, text) = out.split_at_mut(start);
         let place = Aad::from(&before[place..said]);
         let tag = lock.key.seal_in_place_separate_tag(nonce(self.number), place, text);
-        out.extend_from_slice(tag.expect("the cipher takes 256 GB, and an event has 4 MiB at most").as_ref());
-        self.number = self.number.checked_add(1).expect("a commit has some thousand blocks");
+        out.extend_from_slice(tag.expect("an event has at most 4 MiB, far below the cipher's limit of 256 GB").as_ref());
+        self.number = self.number.checked_add(1).expect("a commit has only a few thousand blocks");
     }
 }
 
@@ -260,7 +259,7 @@ pub(super) mod tests {
         let id = key_of(ENCRYPTED, &first).unwrap();
         let other = self::codec(true, Some(&new));
         assert_eq!(open(&other, b"here", &first), Err(Unopened::Key(id)));
-        // The new key on top of the old one: both read.
+        // After a key rotation, both keys can decrypt.
         add_key(&old).unwrap();
         let rotated = self::codec(true, Some(&old));
         assert_eq!(open(&rotated, b"here", &first).unwrap(), b"secret");
@@ -278,7 +277,7 @@ pub(super) mod tests {
             out.split_off(LOCK_BYTES - TAG_BYTES)
         };
         let codec = codec(false, Some(&key));
-        // Of one lane, of another one, and after a restart.
+        // Two commits of one lane, one of another lane, and one after a restart.
         let first = [&codec, &codec, &codec.clone(), &self::codec(false, Some(&key))].map(ciphertext);
         assert_eq!(BTreeSet::from(first).len(), 4, "each commit's first block has the same nonce");
     }

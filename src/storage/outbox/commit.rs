@@ -1,4 +1,5 @@
-//! Group commit: one thread per lane takes what waits, puts it on disk with one flush, and answers everyone.
+//! Implements group commit: one thread per lane writes all queued appends with a single flush, then replies to their
+//! senders.
 //!
 //! There is only one thread, because concurrent flushes slow each other down in sled.
 
@@ -20,41 +21,40 @@ use crate::gather::Gather;
 use tidegate_common::event::record;
 use tidegate_common::sys::pulse::Work;
 
-/// Appends that wait for the disk. HTTP allows 10,240 connections, each with one.
+/// Maximum number of queued appends per lane. HTTP allows 10,240 connections with one append each.
 const QUEUE_APPENDS_MAX: usize = 16_384;
 
-/// Bytes that wait for the disk: with bodies of 16 MiB two of them fit, and a gateway of 512 MB has room for it.
+/// Maximum queued bytes per lane. Enough for two 16 MiB bodies, and affordable on a gateway with 512 MB of memory.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 
-/// Bytes of a group from which on no further append joins it: bounds how long the first one waits.
+/// Size in bytes at which a commit takes no more appends. Limits the latency of its first append.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 
-/// The lane's clockwork turns at least this often although nothing is appended.
+/// Maximum time that the committer sleeps without appends before it runs its periodic work.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
-/// Events that were encoded and wait to be put on disk.
+/// A batch of encoded events that waits for the committer.
 #[derive(Debug)]
 pub struct Append {
-    /// The records, one after the other.
+    /// The encoded event records, concatenated.
     pub records: Vec<u8>,
-    /// Where each of them ends.
+    /// End offset of each record in `records`.
     pub ends: Vec<usize>,
-    /// For each that its sender named, its fingerprint.
+    /// The fingerprint of each event that has an ID from its sender, for deduplication.
     pub names: Vec<Option<Fingerprint>>,
-    /// Who sent them; `None`: the gateway itself.
+    /// The sender of the events, or `None` for the gateway itself.
     pub sender: Option<Arc<str>>,
-    /// Where it stands, if its sender does not wait for each answer.
+    /// Position in the sender's pipeline, if it sends appends without waiting for each reply.
     pub place: Option<Place>,
-    /// Where the answer goes.
     pub answer: oneshot::Sender<Result<Durable, AppendError>>,
 }
 
-/// The place of an append among those that a sender hands over without waiting for the answers. Once one is refused, those behind
-/// it are too: its sender comes again with it, and they would be stored before it.
+/// An append's position among the pipelined appends of one sender. Once one is rejected, all later ones are too.
+/// Otherwise they would be stored before the sender's retry.
 #[derive(Clone, Debug)]
 pub struct Place {
     number: u64,
-    /// The number of the first that was refused.
+    /// Number of the first rejected append in the pipeline.
     refused: Arc<AtomicU64>,
 }
 
@@ -65,17 +65,17 @@ impl Default for Place {
 }
 
 impl Place {
-    /// The next one.
+    /// Returns the position that follows this one.
     pub fn behind(&self) -> Self {
         Self { number: self.number + 1, refused: self.refused.clone() }
     }
 
-    /// What stands here is not stored.
+    /// Marks this append as rejected, which also rejects all later ones.
     pub fn refuse(&self) {
         self.refused.fetch_min(self.number, Ordering::Relaxed);
     }
 
-    /// Whether that is so for this one, or one before it.
+    /// Returns whether this append or an earlier one was rejected.
     pub fn is_refused(&self) -> bool {
         self.refused.load(Ordering::Relaxed) <= self.number
     }
@@ -88,13 +88,13 @@ impl Append {
     }
 }
 
-/// Appends on their way to the disk.
+/// The queue of appends that wait for a lane's committer.
 #[derive(Debug, Default)]
 pub struct Queue {
-    /// How long the first of a group waits for others.
+    /// How long the first append of a commit waits for more to arrive.
     wait: Duration,
     state: Mutex<State>,
-    /// Told when an append comes or the queue is closed.
+    /// Wakes the committer when enough appends are queued or the queue is closed.
     changed: Condvar,
 }
 
@@ -103,28 +103,26 @@ struct State {
     waiting: VecDeque<Append>,
     bytes: usize,
     closed: bool,
-    /// The committer sleeps until so many wait. A wake-up costs more than an append.
+    /// Number of queued appends that wakes the committer. A wake-up costs more than an append.
     wanted: usize,
-    /// What waits does not wait for others.
+    /// Whether the queued appends should be committed without waiting for more.
     hurried: bool,
 }
 
-/// Why an append was not queued.
+/// The reason why an append was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotQueued {
-    /// Too much waits already.
     Busy,
-    /// The outbox is closing.
     Closed,
 }
 
 impl Queue {
-    /// An empty one; the first append of a group waits for others as long as `wait`.
+    /// Creates a queue in which the first append of a commit waits up to `wait` for more.
     pub fn new(wait: Duration) -> Self {
         Self { wait, ..Self::default() }
     }
 
-    /// Lets an append wait, or gives it back. One alone may be larger than the queue's bytes.
+    /// Queues an append, or returns it with the error. An empty queue accepts an append of any size.
     pub fn push(&self, append: Append) -> Result<(), (NotQueued, Append)> {
         let mut state = self.lock();
         if state.closed {
@@ -146,7 +144,7 @@ impl Queue {
         Ok(())
     }
 
-    /// What waits is committed without waiting for others.
+    /// Commits the queued appends without waiting for more.
     pub fn hurry(&self) {
         if !self.wait.is_zero() {
             let mut state = self.lock();
@@ -156,13 +154,13 @@ impl Queue {
         }
     }
 
-    /// No more is taken; what waits is still committed.
+    /// Rejects further appends. Queued ones are still committed.
     pub fn close(&self) {
         self.lock().closed = true;
         self.changed.notify_all();
     }
 
-    /// Nobody will commit any more: what waits gets no answer, which its senders notice.
+    /// Closes the queue and drops all queued appends. Their senders see a closed reply channel.
     fn abandon(&self) {
         let mut state = self.lock();
         state.closed = true;
@@ -170,7 +168,8 @@ impl Queue {
         state.bytes = 0;
     }
 
-    /// The next group, empty after [`IDLE_MAX`] without one. `None`: closed, and nothing waits.
+    /// Waits for the appends of the next commit. Returns an empty list after [`IDLE_MAX`] without any, and `None` once
+    /// the queue is closed and empty.
     pub(super) fn take(&self, gather: Option<Gather>) -> Option<Vec<Append>> {
         let mut state = self.wait(self.lock(), 1, IDLE_MAX);
         if !self.wait.is_zero() && !state.waiting.is_empty() {
@@ -205,7 +204,7 @@ impl Queue {
     }
 }
 
-/// However the committer ends, nobody waits for it.
+/// Releases all waiting senders when the committer exits, even after a panic.
 struct Last<'a>(&'a Queue);
 
 impl Drop for Last<'_> {
@@ -214,8 +213,8 @@ impl Drop for Last<'_> {
     }
 }
 
-/// The thread of a lane: commits until the queue is closed and empty. A panic is a failed commit: the thread is
-/// joined at the end only, so one that died of it would leave a gateway that takes requests and answers none.
+/// Runs a lane's committer until its queue is closed and empty. A panic counts as a failed commit. The thread is joined
+/// only at shutdown, so if it died, the gateway would accept requests and never reply.
 pub fn run(lane: &Arc<Lane>, window: Window) {
     let _last = Last(&lane.queue);
     let sampler = Sampler::new(lane.settings.store_bytes_max);
@@ -246,7 +245,7 @@ struct Committer {
     born: Instant,
 }
 
-/// What one append of a group will be answered if the group gets to disk.
+/// An append and the reply that it gets once its commit is on disk.
 struct Planned {
     append: Append,
     answer: Durable,
@@ -260,11 +259,11 @@ impl Committer {
         let first = self.lane.book().last + 1;
         let mut next = first;
         let mut fresh: HashMap<Fingerprint, Seq> = HashMap::new();
-        let mut new: Vec<(usize, usize)> = Vec::new(); // which append, which of its events
+        let mut new: Vec<(usize, usize)> = Vec::new(); // (index of the append, index of its event)
         let mut planned: Vec<Planned> = Vec::with_capacity(group.len());
         for append in group {
             if append.place.as_ref().is_some_and(Place::is_refused) {
-                // Not "full": nobody has looked whether it is there.
+                // Report `Busy` rather than `Full`: we have not checked whether its events are already stored.
                 let lane = self.lane.name.clone();
                 self.answer_refusal(append, AppendError::Busy { lane });
                 continue;
@@ -275,7 +274,7 @@ impl Committer {
             match self.stores.admit(bytes, append.sender.as_deref()) {
                 Ok(()) => planned.push(Planned { append, answer }),
                 Err(error) => {
-                    // Nothing of it is kept: what it named is fresh no more.
+                    // Roll back the sequence numbers and fingerprints of the rejected append.
                     next -= (new.len() - taken) as u64;
                     new.truncate(taken);
                     fresh.retain(|_, seq| *seq < next);
@@ -284,7 +283,7 @@ impl Committer {
             }
         }
         let records = new.iter().map(|(a, i)| planned[*a].append.record(*i));
-        // A group has at most GROUP_BYTES_MAX and one append more; each event takes some 30 bytes at least.
+        // A commit has at most GROUP_BYTES_MAX plus one append, and each event takes at least about 30 bytes.
         let len = u32::try_from(new.len()).unwrap_or(u32::MAX);
         let group = Group { tag: self.lane.settings.tag, first, len, accepted_ms: self.lane.clock.unix_ms() };
         let blocks = block::pack(&group, self.lane.settings.codec.sealer(), records);
@@ -301,14 +300,15 @@ impl Committer {
                 self.lane.meter.group_size.observe(planned.len() as f64);
                 for Planned { append, answer } in planned {
                     self.lane.meter.repeated.inc_by(answer.repeated);
-                    let _ = append.answer.send(Ok(answer)); // its future may have been dropped
+                    let _ = append.answer.send(Ok(answer)); // the caller may have dropped its future
                 }
             }
             Err(error) => planned.into_iter().for_each(|p| self.refuse(p.append, error.clone())),
         }
     }
 
-    /// Charges the disk space of the `new` events, which are stored from `first` on, to those who sent them.
+    /// Charges the disk space of the `new` events, stored from sequence number `first` on, to their senders and
+    /// devices.
     fn charge(&mut self, first: Seq, planned: &[Planned], new: &[(usize, usize)]) {
         for (seq, (append, i)) in (first..).zip(new) {
             let append = &planned[*append].append;
@@ -322,7 +322,8 @@ impl Committer {
         }
     }
 
-    /// Gives every new event of `append` its sequence, and tells what to answer.
+    /// Assigns sequence numbers to the events of `append` that are not duplicates, and returns the receipt to reply
+    /// with.
     fn plan(
         &self,
         append: &Append,

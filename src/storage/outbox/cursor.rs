@@ -1,11 +1,11 @@
-//! How far a lane is confirmed, and which sequences of it are gone. [pure]
+//! Tracks a lane's confirmed position and the ranges of lost events beyond it. [pure]
 
 use super::Seq;
 
-/// Sequences that no longer exist, first and last.
+/// An inclusive range of sequence numbers whose events no longer exist.
 pub type Gap = (Seq, Seq);
 
-/// Confirmed position of a lane. Never goes back, never passes the last sequence on disk.
+/// The confirmed position of a lane. It never moves backward or past the last sequence number on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     confirmed: Seq,
@@ -14,23 +14,23 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// A cursor that was read back from disk.
+    /// Creates a cursor from a position that was read from disk.
     pub fn at(confirmed: Seq) -> Self {
         Self { confirmed, synced: confirmed, gaps: Vec::new() }
     }
 
-    /// Everything up to here is confirmed.
+    /// Returns the sequence number up to which every event is confirmed or lost.
     pub fn confirmed(&self) -> Seq {
         self.confirmed
     }
 
-    /// Everything up to `through` has arrived, of what is stored up to `last`.
+    /// Confirms all events up to `through`, but not beyond `last`, the last stored event.
     pub fn raise(&mut self, through: Seq, last: Seq) {
         self.confirmed = self.confirmed.max(through.min(last));
         self.pass_gaps();
     }
 
-    /// These sequences, all up to the last one of the lane, are gone and will never arrive.
+    /// Marks the events in `gap` as lost. The range must not extend beyond the lane's last event.
     pub fn lose(&mut self, gap: Gap) {
         if gap.0 > gap.1 || gap.1 <= self.confirmed {
             return;
@@ -42,7 +42,7 @@ impl Cursor {
         self.pass_gaps();
     }
 
-    /// The parts of `gap` that are neither confirmed nor known to be gone.
+    /// Returns the parts of `gap` that are neither confirmed nor already marked as lost.
     pub fn unknown(&self, gap: Gap) -> Vec<Gap> {
         let (from, mut unknown) = (gap.0.max(self.confirmed + 1), Vec::new());
         let mut next = from;
@@ -58,34 +58,34 @@ impl Cursor {
         unknown
     }
 
-    /// Whether nothing is left of `gap`, or it is passed.
+    /// Returns whether every event in `gap` is confirmed or marked as lost.
     pub fn knows(&self, gap: Gap) -> bool {
         self.unknown(gap).is_empty()
     }
 
-    /// Whether `seq` lies beyond the confirmed position and is gone.
+    /// Returns whether `seq` lies beyond the confirmed position and is marked as lost.
     pub fn is_gone(&self, seq: Seq) -> bool {
         let at = self.gaps.partition_point(|gap| gap.1 < seq);
         self.gaps.get(at).is_some_and(|gap| gap.0 <= seq)
     }
 
-    /// Events that still wait, of what is stored up to `last`.
+    /// Returns the number of events up to `last` that are neither confirmed nor lost.
     pub fn waiting(&self, last: Seq) -> u64 {
         let lost: u64 = self.gaps.iter().map(|g| g.1 - g.0.max(self.confirmed + 1) + 1).sum();
         last.saturating_sub(self.confirmed).saturating_sub(lost)
     }
 
-    /// The position that should be written, if it is not on disk yet.
+    /// Returns the confirmed position if it has not been written to disk yet.
     pub fn unsynced(&self) -> Option<Seq> {
         (self.confirmed != self.synced).then_some(self.confirmed)
     }
 
-    /// Up to here the confirmation is on disk: what lies below may be removed.
+    /// Returns the confirmed position that is on disk. Events up to it may be deleted.
     pub fn synced(&self) -> Seq {
         self.synced
     }
 
-    /// `position` is on disk now.
+    /// Records that `position` was written to disk.
     pub fn mark_synced(&mut self, position: Seq) {
         self.synced = self.synced.max(position.min(self.confirmed));
     }

@@ -1,14 +1,15 @@
-//! Dead letters: events that can never be delivered as they are, each in a file of its own until somebody has looked into it.
+//! Stores dead letters: undeliverable events, kept in one file each until an operator handles them.
 //!
 //! ```text
-//! outbox/dead_letters/<number>-<sequence>-<lane>         a letter (no lane has such a name: `_` is not in one)
-//! outbox/dead_letters/<number>-<sequence>-<lane>.again   the same, to be appended to its lane again; `.taken`: that is being done
+//! outbox/dead_letters/<number>-<sequence>-<lane>         a dead letter (lane names cannot contain `_`)
+//! outbox/dead_letters/<number>-<sequence>-<lane>.again   a retry is requested; `.taken`: the retry is running
 //! ```
-//! A letter is written once and removed whole, and the directory is the only state. So whoever may write there can list,
-//! read, drop and mark letters with or without a running gateway, which finds what was done at its next look.
+//! A file is written once and removed as a whole, and the directory is the only state. Anyone with write access can
+//! therefore list, read, drop and mark dead letters, whether or not the gateway is running. The gateway picks up
+//! changes at its next scan.
 //!
-//! An event has left its lane when its letter and then its sequence in the lane's ledger are on disk. A crash between the two
-//! leaves a letter whose event is still in the lane: the next start enters it (`recovery`), so that it is not sent after all.
+//! An event has left its lane once its file, and then its entry in the loss log, are on disk. After a crash between the
+//! two, `recovery` adds the missing entry at the next start, so that the event is not sent.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -25,27 +26,27 @@ use super::{DIR, Seq, Stored, notes};
 use tidegate_common::event::{EventRef, record};
 use tidegate_common::sys::files;
 
-/// The directory, beside those of the lanes.
+/// Name of the dead letter directory, next to the lane directories.
 pub(super) const PLACE: &str = "dead_letters";
 
-/// What a small file takes on disk: letters are counted in these.
+/// Disk block size in bytes. The size of each dead letter is rounded up to it.
 const DISK_BLOCK: u64 = 4 << 10;
 
-/// Longest part before the record that is read: a reason and some numbers.
+/// Maximum size in bytes of a dead letter's header, which holds the reason and a few numbers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// Longest reason that is kept.
+/// Maximum length of the stored reason, in characters.
 const REASON_CHARS_MAX: usize = 1000;
 
-/// What is to become of a letter.
+/// Whether a retry of a dead letter is requested or running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mark {
-    /// Nothing: somebody has to decide.
+    /// The dead letter waits for an operator's decision.
     #[default]
     None,
-    /// It is to be appended to its lane again.
+    /// An operator asked for the event to be appended to its lane again.
     Again,
-    /// That has begun. Where it was interrupted, the event may be in its lane already.
+    /// The retry has started. If it was interrupted, the event may already be in its lane.
     Taken,
 }
 
@@ -59,53 +60,49 @@ impl Mark {
     }
 }
 
-/// A letter, as the name of its file tells.
+/// A dead letter as described by its file name and size.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Letter {
-    /// The older, the lower.
+    /// Counter that orders dead letters from oldest to newest.
     number: u64,
-    /// The lane it was in.
     pub lane: String,
-    /// Its sequence there.
+    /// The event's sequence number in its lane.
     pub seq: Seq,
-    /// What is to become of it.
     pub mark: Mark,
-    /// Bytes of the file.
+    /// Size of the file in bytes.
     pub bytes: u64,
 }
 
-/// What a letter says of its event.
+/// The header of a dead letter file: the reason and timestamps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
-    /// Why it was not delivered.
     pub reason: String,
-    /// When it was set aside, ms since 1970.
+    /// When the event became a dead letter, in Unix milliseconds.
     pub at_ms: i64,
-    /// When it was accepted, ms since 1970.
+    /// When the gateway accepted the event, in Unix milliseconds.
     pub accepted_ms: i64,
-    /// How the event is compressed and encrypted, and its bytes without that.
+    /// The compression and encryption flags and the record's original size; `None` for a plain record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sealed: Option<(u8, usize)>,
 }
 
-/// A letter that was read.
+/// The header and decoded event record of a dead letter.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    /// What it says of its event.
     pub about: About,
-    /// The event's record, as it was in the lane.
+    /// The event's record, as it was stored in the lane.
     pub record: Bytes,
 }
 
 impl Opened {
-    /// The event; an error says why its record cannot be read.
+    /// Decodes the event from its record.
     pub fn event(&self) -> Result<EventRef<'_>, record::RecordError> {
         record::decode(&self.record).map(|(event, _)| event)
     }
 }
 
 impl Letter {
-    /// `lane/sequence`, as people name it.
+    /// Returns the ID that operators use: `lane/sequence`.
     pub fn id(&self) -> String {
         format!("{}/{}", self.lane, self.seq)
     }
@@ -119,7 +116,7 @@ impl Letter {
         let (name, mark) = marked.unwrap_or((name, Mark::None));
         let mut parts = name.splitn(3, '-');
         let (number, seq, lane) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()?);
-        let named = !lane.is_empty() && !lane.contains('.'); // `.new`: it was being written
+        let named = !lane.is_empty() && !lane.contains('.'); // skips unfinished `.new` files
         named.then(|| Self { number, lane: lane.to_owned(), seq, mark, bytes })
     }
 
@@ -128,7 +125,7 @@ impl Letter {
     }
 }
 
-/// The directory of the letters, as anybody sees it.
+/// The directory of dead letters. Usable with or without a running gateway.
 #[derive(Clone, Debug)]
 pub struct Letters {
     dir: PathBuf,
@@ -136,17 +133,16 @@ pub struct Letters {
 }
 
 impl Letters {
-    /// Those below `data_dir`, whose events `codec` opens; there need not be any.
+    /// Refers to the dead letters under `data_dir`, which need not exist yet. `codec` encodes and decodes their events.
     pub fn of(data_dir: &Path, codec: Codec) -> Self {
         Self { dir: data_dir.join(DIR).join(PLACE), codec }
     }
 
-    /// Where they lie.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// All of them, oldest first.
+    /// Lists all dead letters, oldest first.
     pub fn list(&self) -> io::Result<Vec<Letter>> {
         let entries = match fs::read_dir(&self.dir) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -155,7 +151,7 @@ impl Letters {
         let mut letters = Vec::new();
         for entry in entries {
             let entry = entry?;
-            // Gone meanwhile: somebody has dropped it.
+            // Another process may have dropped the dead letter in the meantime.
             let Ok(meta) = entry.metadata() else { continue };
             letters.extend(Letter::parse(&entry.file_name().to_string_lossy(), meta.len()));
         }
@@ -163,7 +159,6 @@ impl Letters {
         Ok(letters)
     }
 
-    /// Reads a letter.
     pub fn open(&self, letter: &Letter) -> io::Result<Opened> {
         let bytes = Bytes::from(fs::read(self.path(letter))?);
         let (about, head): (About, usize) = notes::unframe_start(&bytes).ok_or_else(|| damaged(letter))?;
@@ -171,39 +166,39 @@ impl Letters {
         let record = match about.sealed {
             None => stored,
             Some((form, opened)) => match self.codec.open(form, opened, letter.id().as_bytes(), &stored) {
-                Err(why) => return Err(io::Error::other(format!("the letter {}: {why}", letter.id()))),
+                Err(why) => return Err(io::Error::other(format!("cannot read dead letter {}: {why}", letter.id()))),
                 Ok(record) => record.into(),
             },
         };
         Ok(Opened { about, record })
     }
 
-    /// A letter's file.
+    /// Encodes the content of a dead letter file.
     fn text(&self, id: &str, stored: &Stored, reason: String, at_ms: i64) -> Vec<u8> {
         let mut sealer = self.codec.sealer();
         let small = sealer.compress(&stored.record);
         let form = sealer.form(small.is_some());
         let sealed = (form > 0).then_some((form, stored.record.len()));
         let mut bytes = notes::frame(&About { reason, at_ms, accepted_ms: stored.accepted_ms, sealed });
-        // What the event is bound to need not be in the file: its name has it.
+        // The ID is authenticated with the event but not stored, because the file name contains it.
         let mut body = id.as_bytes().to_vec();
         sealer.put(small.as_deref().unwrap_or(&stored.record), &mut body, 0);
         bytes.extend_from_slice(&body[id.len()..]);
         bytes
     }
 
-    /// What a letter says of its event, without reading that.
+    /// Reads a dead letter's header without decoding its event.
     pub fn about(&self, letter: &Letter) -> io::Result<About> {
         self.begin(letter).map(|(about, _)| about)
     }
 
-    /// The key that a letter's event is encrypted with.
+    /// Returns the ID of the key that a dead letter's event is encrypted with, if any.
     pub fn key(&self, letter: &Letter) -> io::Result<Option<KeyId>> {
         let (about, stored) = self.begin(letter)?;
         Ok(about.sealed.and_then(|(form, _)| codec::key_of(form, &stored)))
     }
 
-    /// What a letter says of its event, and how that begins.
+    /// Reads a dead letter's header and the first bytes of its stored event.
     fn begin(&self, letter: &Letter) -> io::Result<(About, Vec<u8>)> {
         let mut head = Vec::new();
         fs::File::open(self.path(letter))?.take(HEAD_BYTES_MAX as u64).read_to_end(&mut head)?;
@@ -211,13 +206,14 @@ impl Letters {
         Ok((about, head.split_off(end)))
     }
 
-    /// Removes a letter for good.
+    /// Deletes a dead letter and syncs the directory.
     pub fn remove(&self, letter: &Letter) -> io::Result<()> {
         fs::remove_file(self.path(letter))?;
         files::sync_dir(&self.dir)
     }
 
-    /// Marks a letter. What is to be appended [`Mark::Again`] the gateway takes within [`super::LOOK_EVERY`], or at its next start.
+    /// Sets a dead letter's retry mark. The gateway picks up [`RetryMark::Requested`] within [`super::SCAN_INTERVAL`],
+    /// or at its next start.
     pub fn mark(&self, letter: &Letter, mark: Mark) -> io::Result<Letter> {
         let marked = Letter { mark, ..letter.clone() };
         fs::rename(self.path(letter), self.path(&marked))?;
@@ -231,47 +227,46 @@ impl Letters {
 }
 
 fn damaged(letter: &Letter) -> io::Error {
-    io::Error::other(format!("the letter {} is damaged", letter.id()))
+    io::Error::other(format!("dead letter {} is damaged", letter.id()))
 }
 
-/// The letters of a running gateway.
+/// The dead letters of a running gateway, with a size limit and a cached listing.
 #[derive(Debug)]
 pub struct DeadLetters {
     letters: Letters,
-    /// Most bytes on disk. One letter is kept whatever its size.
+    /// Maximum total size on disk, in bytes. The newest dead letter is kept even if it is larger.
     bytes_max: u64,
-    /// Letters that made room for newer ones.
+    /// Counts dead letters that were evicted to make space for newer ones.
     dropped: Counter,
-    /// Held while files are made.
+    /// Serializes the creation of dead letter files.
     writing: Mutex<()>,
-    /// As of the last look.
+    /// The directory listing from the last scan.
     known: Mutex<Vec<Letter>>,
 }
 
 impl DeadLetters {
-    /// Those in `letters`.
     pub fn new(letters: Letters, bytes_max: u64, dropped: Counter) -> Self {
         let dead = Self { letters, bytes_max, dropped, writing: Mutex::default(), known: Mutex::default() };
         dead.look();
         dead
     }
 
-    /// The files.
     pub fn letters(&self) -> &Letters {
         &self.letters
     }
 
-    /// How many there are of `lane`, as of the last look.
+    /// Returns the number of dead letters of `lane`, as of the last scan.
     pub fn count(&self, lane: &str) -> u64 {
         self.known().iter().filter(|l| l.lane == lane).count() as u64
     }
 
-    /// Their sequences.
+    /// Returns the sequence numbers of the dead letters of `lane`, as of the last scan.
     pub fn sequences(&self, lane: &str) -> Vec<Seq> {
         self.known().iter().filter(|l| l.lane == lane).map(|l| l.seq).collect()
     }
 
-    /// Finds what others did; returns the letters that are to be appended again. Reads the disk.
+    /// Rescans the directory for external changes, and returns the dead letters that are marked for a retry. Performs
+    /// blocking I/O.
     pub fn look(&self) -> Vec<Letter> {
         match self.letters.list() {
             Ok(letters) => {
@@ -286,7 +281,7 @@ impl DeadLetters {
         }
     }
 
-    /// Writes a letter; it is on disk when this returns. The same event again, after a crash, changes nothing.
+    /// Durably writes a dead letter. Does nothing if the event already has one, as can happen after a crash.
     pub fn put(&self, lane: &str, stored: &Stored, reason: &str, now_ms: i64) -> io::Result<()> {
         let _alone = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut letters = self.letters.list()?;
@@ -323,7 +318,7 @@ impl DeadLetters {
         tracing::error!(
             lane = oldest.lane,
             seq = oldest.seq,
-            "the oldest dead letter is gone for a newer one (outbox.dead_letters)"
+            "deleted the oldest dead letter to make space for a new one (outbox.max_dead_letter_bytes)"
         );
         Ok(())
     }
@@ -376,11 +371,11 @@ mod tests {
         let all = letters.list().unwrap();
         letters.remove(&all[0]).unwrap();
         let marked = letters.mark(&all[2], Mark::Again).unwrap();
-        // What a crash leaves of a letter that was being written is none.
+        // A partial file left by a crash is not a dead letter.
         fs::write(letters.dir().join("0000000000000009-9-a.new"), "").unwrap();
         assert_eq!(dead.look(), std::slice::from_ref(&marked));
         assert_eq!(dead.count("a"), 2);
-        // A marked one is the same letter.
+        // Writing a marked dead letter again creates no duplicate.
         dead.put("a", &stored(3, 10), "r", 0).unwrap();
         assert_eq!(dead.count("a"), 2);
         let taken = letters.mark(&marked, Mark::Taken).unwrap();
@@ -415,7 +410,7 @@ mod tests {
             assert_eq!(dead.letters().open(&letter).unwrap().record, stored(1, 5000).record);
             assert!(!fs::read(dead.letters().path(&letter)).unwrap().windows(20).any(|bytes| bytes == [b'x'; 20]));
             let error = Letters::of(dir.path(), Codec::default()).open(&letter).unwrap_err().to_string();
-            assert!(error.contains("outbox.key_file does not have"), "{error}");
+            assert!(error.contains("missing from outbox.key_file"), "{error}");
         }
     }
 

@@ -1,12 +1,14 @@
-//! What is given up when the budget is used up, and in which order. [pure]
+//! Chooses which events to evict when the disk budget is exhausted. [pure]
 //!
-//! Lanes of a lower class go first, and only those whose `on_full` lets them. "drop-oldest" gives up the oldest store. "thin"
-//! takes every second event of each device out of a store of the older half, so that what is twice as old has half the detail:
-//! an outage costs detail first, of its beginning most. A store that was halved [`HALVINGS_MAX`] times goes whole in its turn;
-//! that is when the outage has lasted for about eight times what the budget holds.
+//! Lanes with a lower priority are evicted first, and only if their `on_full` allows it. "drop-oldest" deletes the
+//! oldest segment. "thin" removes every second event of each device from a segment in the older half, so that data
+//! twice as old has half the detail. An outage thus costs detail first, most of all at its start. A segment that was
+//! thinned [`THIN_COUNT_MAX`] times is eventually deleted. That happens once the outage has produced about eight times
+//! the budget.
 //!
-//! Both take events only from the devices that hold most of the lane, where these hold enough of a store for that to help. A device
-//! that sends little keeps its events, whatever a loud one does. Where all hold about the same, all of them give up events.
+//! Both policies evict only from the lane's largest devices, if those fill enough of a segment for that to help. A
+//! quiet device keeps its events however much a noisy one sends. If all devices use about the same space, all lose
+//! events.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -15,22 +17,22 @@ use std::hash::{BuildHasher, RandomState};
 use super::Seq;
 use tidegate_config::edge::{Lane, OnFull};
 
-/// A store is thinned so often at most: one of sixteen events is left then, and a small store costs as much as its events.
+/// Maximum number of times that a segment is thinned. One event in sixteen then remains, and the segment's overhead is
+/// as large as its events.
 pub const HALVINGS_MAX: u8 = 4;
 
-/// What a lane's configuration says of its space.
+/// The settings of a lane that control eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// `on_full`.
     pub on_full: OnFull,
-    /// `priority`: 1 matters most.
+    /// The lane's priority, where 1 is the highest.
     pub priority: u32,
-    /// `max_bytes`.
+    /// The lane's own disk limit (`max_bytes`), if any.
     pub bytes_max: Option<u64>,
 }
 
 impl Default for Policy {
-    /// Of a lane that is in the configuration no more: it gives up nothing.
+    /// Returns the policy of a lane that is no longer configured. Such a lane never evicts.
     fn default() -> Self {
         Self { on_full: OnFull::Refuse, ..Self::from(&Lane::default()) }
     }
@@ -43,60 +45,59 @@ impl From<&Lane> for Policy {
 }
 
 impl Policy {
-    /// Whether a lane with this policy gives up events for one with `other`.
+    /// Returns whether a lane with this policy evicts events to make space for a lane with `other`.
     pub fn yields_to(&self, other: &Self) -> bool {
-        // Among equals only those that give up something themselves.
+        // At equal priority, yield only to lanes that also allow eviction.
         let is_lower = self.priority > other.priority;
         self.on_full != OnFull::Refuse
             && (is_lower || (self.priority == other.priority && other.on_full != OnFull::Refuse))
     }
 }
 
-/// A full store that nobody reads now.
+/// A full segment that is not being read and can be evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// Its name.
+    /// The segment's first sequence number, which identifies it.
     pub first: Seq,
-    /// What it takes on disk.
     pub disk: u64,
-    /// How often it was thinned.
+    /// Number of times that the segment was thinned.
     pub halvings: u8,
-    /// Bytes of the devices that hold most of the lane.
+    /// Bytes in this segment that belong to the lane's largest devices.
     pub largest: u64,
 }
 
-/// What happens to a store.
+/// An eviction action on the segment with the given first sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Every second event of each device goes.
+    /// Removes every second event of each device.
     Thin(Seq),
-    /// Every second event of the devices that hold most goes.
+    /// Removes every second event of the largest devices only.
     ThinLargest(Seq),
-    /// All of it goes.
+    /// Deletes the whole segment.
     Drop(Seq),
-    /// All events of the devices that hold most go.
+    /// Removes all events of the largest devices.
     DropLargest(Seq),
 }
 
 impl Step {
-    /// The store's name.
     pub fn store(self) -> Seq {
         let (Self::Thin(first) | Self::ThinLargest(first) | Self::Drop(first) | Self::DropLargest(first)) = self;
         first
     }
 
-    /// Whether every second event stays.
+    /// Returns whether the step keeps every second event instead of removing all.
     pub fn thins(self) -> bool {
         matches!(self, Self::Thin(_) | Self::ThinLargest(_))
     }
 
-    /// Whether other devices than those that hold most keep all their events.
+    /// Returns whether the step affects only the lane's largest devices.
     pub fn is_of_largest(self) -> bool {
         matches!(self, Self::ThinLargest(_) | Self::DropLargest(_))
     }
 }
 
-/// The lane that is to give up something, of those that offer stores: the lowest class, and in it the one that takes most.
+/// Returns the index of the lane to evict from. Among lanes with candidates, it picks the lowest priority, then the
+/// most evictable bytes.
 pub fn lane(lanes: &[(Policy, Vec<Offer>)]) -> Option<usize> {
     let weight =
         |(policy, offers): &(Policy, Vec<Offer>)| (policy.priority, offers.iter().map(|o| o.disk).sum::<u64>());
@@ -104,9 +105,9 @@ pub fn lane(lanes: &[(Policy, Vec<Offer>)]) -> Option<usize> {
     willing.max_by_key(|(_, lane)| weight(lane)).map(|(at, _)| at)
 }
 
-/// What is to happen to which of a lane's stores, given oldest first.
+/// Chooses the next eviction step for a lane. `offers` must be sorted oldest first.
 pub fn step(on_full: OnFull, offers: &[Offer]) -> Option<Step> {
-    // With less than half of a store, thinning what they have would not be worth writing the rest anew.
+    // Rewriting a segment is not worthwhile if the largest devices fill less than half of it.
     let of_largest: Vec<Offer> = offers.iter().filter(|o| o.largest >= o.disk.div_ceil(2)).copied().collect();
     let spares_others = !of_largest.is_empty();
     let offers = if spares_others { &of_largest[..] } else { offers };
@@ -117,7 +118,7 @@ pub fn step(on_full: OnFull, offers: &[Offer]) -> Option<Step> {
         before += offer.disk;
         (before - offer.disk) * 2 < all
     });
-    // How much more detail it has than its age allows; of equals the oldest.
+    // Ranks segments by how much more detail they have than their age allows. The oldest wins a tie.
     let excess = |offer: &&Offer| {
         (u128::from(newest.first - offer.first + 1) << HALVINGS_MAX >> offer.halvings, Reverse(offer.first))
     };
@@ -131,16 +132,16 @@ pub fn step(on_full: OnFull, offers: &[Offer]) -> Option<Step> {
     }
 }
 
-/// Chooses every second event of each device, beginning with the first.
+/// Selects every second event of each device, starting with the first.
 #[derive(Debug, Default)]
 pub struct Halver {
     hasher: RandomState,
-    /// Devices whose next event goes.
+    /// Hashes of the devices whose next event is removed.
     odd: HashSet<u64>,
 }
 
 impl Halver {
-    /// Whether the next event of the device `key` stays.
+    /// Returns whether the next event of the device `key` is kept.
     pub fn keeps(&mut self, key: &str) -> bool {
         let key = self.hasher.hash_one(key);
         let keeps = self.odd.insert(key);
@@ -215,7 +216,8 @@ mod tests {
         assert_eq!(step(OnFull::Refuse, &of(&[100])), None);
     }
 
-    /// A lane with room for `room` stores of 1,000 KB that has taken `outage` of them: how often each was halved, by its number.
+    /// Writes `outage` segments of 1,000 KB to a lane that holds `room` of them. Returns how often each segment was
+    /// thinned.
     fn outlast(room: u64, outage: u64) -> Vec<(Seq, u8)> {
         let mut stores: Vec<Offer> = Vec::new();
         for first in 1..=outage {

@@ -1,10 +1,12 @@
-//! Disk space by who holds it: by sender, which decides who may store more, and by device, which decides whose events are evicted. [pure]
+//! Estimates disk usage per sender and per device. Sender usage limits appends, and device usage guides
+//! eviction. [pure]
 //!
-//! A sender is an identity, an address of clients without one, or a bridge. Invented device names do not make more senders.
-//! A device is the key of an event, the only one of the two that is on disk with the event.
+//! A sender is an identity, the address of an anonymous client, or a bridge. Inventing device names does not create
+//! more senders. A device is an event's key. Only the device is stored with the event.
 //!
-//! One event in some thousand bytes is looked at, and charged for all of them: the others cost a subtraction. So a segment has a
-//! few hundred names at most, and after it is full only those with a noticeable part of it.
+//! One event per few thousand bytes is sampled and charged for all of those bytes. The other events cost only a
+//! subtraction. A segment therefore tracks at most a few hundred names, and once it is full, only those with a
+//! significant share.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,56 +17,57 @@ use serde::{Deserialize, Serialize};
 use tidegate_common::sys::fair_share::FairShare;
 use tidegate_common::sys::senders::Senders;
 
-/// Events of a full segment that are looked at.
+/// Number of events that are sampled per full segment.
 const SAMPLES: u64 = 256;
 
-/// Names of a segment that is being filled. Compressed events can have more samples than that.
+/// Maximum number of names tracked for the active segment. With compression there can be more samples than this.
 const NAMES_MAX: usize = 256;
 
-/// Share of the disk space that one sender may use.
+/// The fair-share rule that limits the disk space of one sender.
 const SHARE: FairShare = FairShare(7);
 
-/// Who holds less than this part of a full segment is not remembered: that bounds the names to 16 a segment.
+/// Senders and devices with less than 1/16 of a full segment are not tracked, which limits a segment to 16 names.
 const PART_MIN: u64 = 16;
 
-/// Longest part of a name that counts, so that a seal fits into the page that is counted for it.
+/// Maximum tracked length of a name in bytes, so that a segment summary fits into the page budgeted for it.
 const NAME_BYTES_MAX: usize = 64;
 
-/// The part of a sender's or device's name by which it is known here.
+/// Truncates a sender or device name to [`NAME_BYTES_MAX`] bytes, at a character boundary.
 pub fn short(name: &str) -> &str {
     let end = (0..=NAME_BYTES_MAX).rev().find(|end| name.is_char_boundary(*end));
     if name.len() <= NAME_BYTES_MAX { name } else { name.get(..end.unwrap_or(0)).unwrap_or_default() }
 }
 
-/// Names and bytes on disk.
+/// Pairs of a sender or device name and its bytes on disk.
 pub type Sums = Vec<(Box<str>, u64)>;
 
-/// How many bytes must become free before a sender that holds `held` may store more, where `free` are left.
+/// Returns how many bytes must be freed before a sender that uses `held` bytes may append again, given `free` bytes.
 pub fn missing(held: u64, free: u64) -> u64 {
     SHARE.least_left(held).saturating_sub(free)
 }
 
-/// Chooses the events that are looked at.
+/// Selects the events whose sender and device are charged for disk usage.
 #[derive(Debug)]
 pub struct Sampler {
     every: u64,
-    /// Bytes before the next one.
+    /// Bytes remaining until the next sample.
     before: u64,
 }
 
 impl Sampler {
-    /// For segments of `segment_bytes`.
+    /// Creates a sampler for segments of `segment_bytes` bytes.
     pub fn new(segment_bytes: u64) -> Self {
         let every = (segment_bytes / SAMPLES).max(1);
         Self { every, before: every / 2 }
     }
 
-    /// For what is left of a segment that had `segment_bytes`: finer, and the first event counts, for it may be the only one.
+    /// Creates a finer sampler for what remains of a segment after eviction. It samples the first event, which may be
+    /// the only one.
     pub fn of_rest(segment_bytes: u64) -> Self {
         Self { every: (segment_bytes / SAMPLES / PART_MIN).max(1), before: 0 }
     }
 
-    /// Passes an event of `bytes`. Returns the bytes that its sender and device are charged for, mostly 0.
+    /// Advances over an event of `bytes`. Returns the bytes to charge to its sender and device, which is usually 0.
     pub fn pass(&mut self, bytes: u64) -> u64 {
         let Some(beyond) = bytes.checked_sub(self.before + 1) else {
             self.before -= bytes;
@@ -75,7 +78,7 @@ impl Sampler {
     }
 }
 
-/// Everybody who holds space of a lane.
+/// The disk usage of each sender and device in one lane.
 #[derive(Debug, Default)]
 pub struct Holders {
     senders: Senders<AtomicU64>,
@@ -83,12 +86,13 @@ pub struct Holders {
 }
 
 impl Holders {
-    /// Bytes of events that `sender` brought.
+    /// Returns the estimated bytes on disk of the events from `sender`.
     pub fn held_by(&self, sender: &str) -> u64 {
         self.senders.get(short(sender)).map_or(0, |held| held.load(Ordering::Relaxed))
     }
 
-    /// Devices that hold at least half as much as the one that holds most. Where all hold about the same these are all.
+    /// Returns the devices that use at least half as much space as the largest one. With even usage, these are all
+    /// devices.
     pub fn largest_devices(&self) -> HashSet<Box<str>> {
         let most = self.devices.fold(0, |most, _, held| held.load(Ordering::Relaxed).max(most));
         self.devices.fold(HashSet::new(), |mut largest, device, held| {
@@ -99,7 +103,7 @@ impl Holders {
         })
     }
 
-    /// The `count` devices that hold most, in descending order.
+    /// Returns the `count` devices with the highest disk usage, largest first.
     pub fn top_devices(&self, count: usize) -> Sums {
         self.devices.fold(Sums::new(), |mut top, device, held| {
             let held = held.load(Ordering::Relaxed);
@@ -113,22 +117,19 @@ impl Holders {
     }
 }
 
-/// The holders of one segment, as its seal has them.
+/// A segment's disk usage per sender and device, as stored in its summary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holdings {
-    /// Bytes by sender.
     pub senders: Sums,
-    /// Bytes by device.
     pub devices: Sums,
 }
 
 impl Holdings {
-    /// Whether nobody is known.
     pub fn is_empty(&self) -> bool {
         self.senders.is_empty() && self.devices.is_empty()
     }
 
-    /// The same in proportion, for a segment that takes `disk` bytes.
+    /// Scales the byte counts proportionally to a segment size of `disk` bytes.
     #[must_use]
     pub fn scaled_to(self, disk: u64) -> Self {
         let scaled = |sums: Sums| {
@@ -140,7 +141,7 @@ impl Holdings {
     }
 }
 
-/// The part of each holder in one segment. It is free again when the segment is dropped from its lane.
+/// One segment's contribution to [`LaneUsage`]. Dropping it subtracts the contribution again.
 #[derive(Debug, Default)]
 pub struct Held(Mutex<Parts>);
 
@@ -154,7 +155,7 @@ struct Parts {
 struct Part {
     name: Box<str>,
     bytes: u64,
-    /// Of all segments of the lane.
+    /// This name's total over all segments of the lane.
     total: Arc<AtomicU64>,
 }
 
@@ -165,7 +166,7 @@ impl Drop for Part {
 }
 
 impl Held {
-    /// What a segment holds that was found on disk, or written anew.
+    /// Adds the usage of a segment that was found on disk or rewritten to the lane's totals.
     pub fn restore(holders: &Holders, holdings: Holdings) -> Self {
         let held = Self::default();
         {
@@ -176,7 +177,7 @@ impl Held {
         held
     }
 
-    /// Charges `bytes` to the device, and to the sender if somebody other than the gateway brought the event.
+    /// Charges `bytes` to the device, and to the sender unless the gateway itself created the event.
     pub fn charge(&self, holders: &Holders, sender: Option<&str>, device: &str, bytes: u64) {
         let mut parts = self.parts();
         if let Some(sender) = sender {
@@ -185,7 +186,7 @@ impl Held {
         add(&mut parts.devices, &holders.devices, device, bytes);
     }
 
-    /// Forgets those who hold too little of a full segment to matter.
+    /// Stops tracking senders and devices with an insignificant share of the full segment.
     pub fn forget_small(&self) {
         let mut parts = self.parts();
         let all: u64 = parts.devices.iter().map(|part| part.bytes).sum();
@@ -193,19 +194,19 @@ impl Held {
         parts.devices.retain(|part| part.bytes >= all / PART_MIN);
     }
 
-    /// Forgets the devices: evicting their events does not help.
+    /// Stops tracking this segment's devices, because evicting their events does not help.
     pub fn forget_devices(&self) {
         self.parts().devices.clear();
     }
 
-    /// For the seal.
+    /// Returns a snapshot of the usage for the segment's summary.
     pub fn holdings(&self) -> Holdings {
         let parts = self.parts();
         let sums = |parts: &[Part]| parts.iter().map(|part| (part.name.clone(), part.bytes)).collect();
         Holdings { senders: sums(&parts.senders), devices: sums(&parts.devices) }
     }
 
-    /// Bytes that `devices` hold.
+    /// Returns the bytes that `devices` use in this segment.
     pub fn of(&self, devices: &HashSet<Box<str>>) -> u64 {
         self.parts().devices.iter().filter(|part| devices.contains(&part.name)).map(|part| part.bytes).sum()
     }

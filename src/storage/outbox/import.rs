@@ -1,4 +1,5 @@
-//! Events that another outbox has exported, each taken once: whether it is still here, was delivered since, or comes twice.
+//! Imports events exported from another outbox. Skips events that are already stored, were imported earlier, or occur
+//! twice.
 
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
@@ -16,22 +17,22 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_config::EdgeConfig;
 
-/// The names of what was imported, one after the other.
+/// Name of the file that lists the hashes of all imported events.
 const FILE: &str = "imported_events";
 
-/// The same from earlier versions, whose names are made of less: key, source and id, or source and id alone. Only for an import that was
-/// interrupted, and goes on with this version. Another event can have the same name there.
+/// Hash files of earlier releases, used only to resume an import that they left unfinished. Their hashes cover only
+/// key, source and ID, or source and ID, so different events can collide.
 const FILES_BEFORE: [&str; 2] = ["imported_names", "imported"];
 
-/// An import that was interrupted longer ago does not go on.
+/// Maximum age of a legacy hash file. An older interrupted import is not resumed.
 const BEFORE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 const NAME_BYTES: usize = 16;
 
-/// So many names are kept, the newest: 16 MiB.
+/// Maximum number of hashes kept (16 MiB). The oldest are dropped first.
 const NAMES_MAX: usize = 1 << 20;
 
-/// 128 bits of the hash of an event's content: what tells repeated events in the outbox's window.
+/// A 128-bit hash of the same event content that the deduplication window compares.
 type Name = [u8; NAME_BYTES];
 
 fn name(content: &Content<'_>) -> Name {
@@ -42,7 +43,7 @@ fn name(content: &Content<'_>) -> Name {
     name_of(&hasher)
 }
 
-/// As in each of [`FILES_BEFORE`].
+/// Returns the event's hash in the format of each of the [`LEGACY_FILES`].
 fn names_before(event: &Event) -> [Name; 2] {
     let (key, source) = (event.key(), event.source.as_str());
     [&[key, source][..], &[source]].map(|parts| {
@@ -62,11 +63,10 @@ fn name_of(hasher: &blake3::Hasher) -> Name {
     name
 }
 
-/// A stopped gateway's outbox that takes events.
+/// An import of events into the outbox of a stopped gateway.
 pub struct Import {
-    /// The outbox.
     pub outbox: Outbox,
-    /// Events that were left out for their subject, source and id alone, or less: an earlier version had imported such.
+    /// Number of events skipped only because of a legacy hash, which covers at most subject, source and ID.
     pub unsure: u64,
     known: HashSet<Name>,
     known_before: HashSet<Name>,
@@ -75,7 +75,7 @@ pub struct Import {
 }
 
 impl Import {
-    /// Opens or makes the outbox of `config`, for this process alone. While events are imported nothing is given up for them.
+    /// Opens or creates the outbox of `config` exclusively. Eviction is disabled during the import.
     pub fn begin(config: &EdgeConfig) -> Result<Self, OpenError> {
         let data = &config.node.data_dir;
         let mut known = HashSet::new();
@@ -104,7 +104,7 @@ impl Import {
         Ok(Self { outbox, unsure: 0, known, known_before, names, paths_before })
     }
 
-    /// The event was not here before; from now on it was.
+    /// Returns whether `event` has not been seen before, and records it as seen.
     pub fn is_new(&mut self, event: &Event) -> bool {
         let is_new = self.known.insert(name(&Content::of(event)));
         let was_before = is_new && names_before(event).iter().any(|name| self.known_before.contains(name));
@@ -112,29 +112,29 @@ impl Import {
         is_new && !was_before
     }
 
-    /// Puts all of `events` on disk, or none.
+    /// Appends `events` to `lane` atomically and durably.
     pub async fn append(&mut self, lane: &str, events: Vec<Event>) -> Result<(), AppendError> {
         let disk = |reason: String| AppendError::Disk { lane: lane.to_owned(), reason };
         let names: Vec<u8> = events.iter().flat_map(|event| name(&Content::of(event))).collect();
-        let writer = self.outbox.writer(lane).ok_or_else(|| disk("there is no such lane".into()))?;
+        let writer = self.outbox.writer(lane).ok_or_else(|| disk("the lane does not exist".into()))?;
         writer.append(events).await?;
-        // Second: until the events are delivered, which they are not before the gateway runs, they themselves have their names.
+        // The hashes can be written second: the outbox itself identifies these events until the gateway runs and
+        // delivers them.
         let noted = self.names.write_all(&names).and_then(|()| self.names.sync_data());
         noted.map_err(|e| disk(format!("{FILE}: {e}")))
     }
 
-    /// All was taken: nothing is left that an earlier version had begun.
+    /// Removes the legacy hash files after all events were imported.
     pub fn complete(&self) -> io::Result<()> {
         self.paths_before.iter().try_for_each(|path| remove(path))
     }
 
-    /// Closes the outbox.
     pub async fn end(self) {
         self.outbox.close().await;
     }
 }
 
-/// `None`: there is no such file.
+/// Reads a file, or returns `None` if it does not exist.
 fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -149,7 +149,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// What one of [`FILES_BEFORE`] has, if that is not too old to count: then it goes.
+/// Reads the hashes in one of the [`LEGACY_FILES`]. Deletes the file instead if it is too old.
 fn read_before(path: &Path, now_ms: i64) -> io::Result<HashSet<Name>> {
     let Some(bytes) = read(path)? else { return Ok(HashSet::new()) };
     let written = fs::metadata(path)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -165,7 +165,7 @@ fn open(path: &Path, known: &mut HashSet<Name>) -> io::Result<File> {
     let bytes = match read(path)? {
         Some(bytes) => bytes,
         None => {
-            files::replace(path, &[])?; // the file's own name is on the disk from here on
+            files::replace(path, &[])?; // makes the directory entry durable
             Vec::new()
         }
     };
@@ -187,7 +187,7 @@ mod tests {
     use crate::native::faults;
     use tidegate_common::event::testing::sample;
 
-    /// Whenever the power ends, the next run knows what was imported, but for the last group.
+    /// After a power failure, the next run knows every imported event except those of the last group.
     #[tokio::test]
     async fn the_names_of_each_group_are_on_the_disk_before_the_next() {
         let (_dir, config) = config(&["a"]);
@@ -200,7 +200,8 @@ mod tests {
         import.end().await;
     }
 
-    /// As the outbox does, which has acknowledged both: those of two devices, and those of one that counts its ids from 1 again.
+    /// The outbox acknowledged both events in each case: from two devices, and from one device that restarts its IDs at
+    /// 1.
     #[tokio::test]
     async fn different_events_with_one_source_and_id_are_all_taken() {
         different_events(|device| Event { subject: Some(device.to_owned()), ..sample("1") }).await;
@@ -213,7 +214,7 @@ mod tests {
         assert_eq!(["x", "y", "x"].map(|event| import.is_new(&of(event))), [true, true, false]);
         import.append("a", vec![of("x"), of("y")]).await.unwrap();
         import.end().await;
-        // The next run knows them from the lane, and once they are delivered from the file of names.
+        // The next run recognizes the events from the lane, and after delivery from the hash file.
         for _ in 0..2 {
             let mut import = Import::begin(&config).unwrap();
             assert_eq!(["x", "y", "z"].map(|event| import.is_new(&of(event))), [false, false, true]);
@@ -233,7 +234,7 @@ mod tests {
         import.end().await;
     }
 
-    /// Its names say too little: another event can have the same one.
+    /// The hashes of the earlier release are ambiguous: different events can have the same one.
     #[tokio::test]
     async fn what_an_earlier_version_imported_counts_for_a_week_and_until_an_import_is_complete() {
         let (_dir, config) = config(&["a"]);

@@ -1,4 +1,4 @@
-//! An outbox that no process uses: looked at without changing it, and settled for a start.
+//! Inspects an outbox that is not in use, and prepares its format and keys for startup.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -17,48 +17,47 @@ use super::survey::{Survey, survey};
 use super::{DIR, LaneStatus, OpenError, Wear, segment};
 use tidegate_common::sys::files::{DirLock, Holder};
 
-/// What lies in an outbox.
+/// A summary of an outbox on disk.
 #[derive(Clone, Debug)]
 pub struct Inspection {
-    /// Its incarnation; `None`: there is no outbox yet.
+    /// The outbox's incarnation ID, or `None` if there is no outbox yet.
     pub incarnation: Option<String>,
-    /// Its lanes, by name.
+    /// The outbox's lanes, sorted by name.
     pub lanes: Vec<InspectedLane>,
-    /// What its last run has written to the disk.
+    /// Disk write statistics of the gateway's last run.
     pub wear: Option<Wear>,
 }
 
-/// What lies in a lane.
+/// A summary of one lane on disk.
 #[derive(Clone, Debug)]
 pub struct InspectedLane {
-    /// Its numbers.
     pub status: LaneStatus,
-    /// Number of stores (databases) on disk.
+    /// Number of segments (sled databases) on disk.
     pub stores: usize,
-    /// Events lost to damage and not yet passed by the confirmed position.
+    /// Number of lost events beyond the confirmed position.
     pub lost: u64,
 }
 
-/// Whether there is an outbox below `data_dir`. An error: this user may not know.
+/// Returns whether `data_dir` contains an outbox. Fails if this user cannot read the directory.
 pub(super) fn is_there(data_dir: &Path) -> Result<bool, OpenError> {
     match fs::metadata(data_dir.join(DIR)) {
         Ok(found) => Ok(found.is_dir()),
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
         Err(e) => {
             let way_out = "run this as root or as the gateway's user";
-            Err(OpenError(format!("cannot look into {}: {e}; {way_out}", data_dir.display())))
+            Err(OpenError(format!("cannot read {}: {e}; {way_out}", data_dir.display())))
         }
     }
 }
 
-/// Reads the outbox below `data_dir` and changes nothing. An error says if a running process owns it.
+/// Summarizes the outbox under `data_dir` without changing it. Fails if a running process owns it.
 pub fn inspect(data_dir: &Path) -> Result<Inspection, OpenError> {
     let dir = data_dir.join(DIR);
     let none = Inspection { incarnation: None, lanes: Vec::new(), wear: None };
     if !is_there(data_dir)? {
         return Ok(none);
     }
-    // Looking needs no lock, but what a running process changes meanwhile would be told wrongly.
+    // Reading needs no lock, but concurrent changes by a running process would make the result wrong.
     let _lock = if data_dir.join("lock").exists() { claim(data_dir)? } else { None };
     let Some(identity) = Identity::read(&dir)? else {
         return Ok(none);
@@ -73,16 +72,17 @@ pub fn inspect(data_dir: &Path) -> Result<Inspection, OpenError> {
     Ok(Inspection { incarnation: Some(identity.incarnation), lanes, wear: Wear::of_last_run(data_dir) })
 }
 
-/// `None`: this user cannot write there, as in a read-only copy, and no process uses it.
+/// Locks `data_dir`. Returns `None` if the directory is unused but not writable for this user, such as a read-only
+/// copy.
 fn claim(data_dir: &Path) -> Result<Option<DirLock>, OpenError> {
     let lock = DirLock::claim(data_dir);
     let is_taken = match &lock {
         Ok(lock) => lock.is_none(),
-        // Who may not take the lock can see who has it.
+        // A user who cannot take the lock can still see which process holds it.
         Err(_) => matches!(Holder::of(data_dir), Ok(Holder::Process(_))),
     };
     if is_taken {
-        let way_out = "to ask that, give --config with the file that it runs with, and no --data-dir";
+        let way_out = "to query that process, pass its configuration file with --config and omit --data-dir";
         return Err(OpenError(format!("{} is in use by another running process; {way_out}", data_dir.display())));
     }
     Ok(lock.ok().flatten())
@@ -123,7 +123,8 @@ fn lane(name: &str, found: &Survey) -> InspectedLane {
     InspectedLane { status, stores: found.stores.len(), lost }
 }
 
-/// Prepares the outbox at `dir` for what `codec` will write, and makes sure that it can read what waits there, and its dead `letters`.
+/// Updates the outbox at `dir` to the format that `codec` writes. Fails if `codec` cannot decrypt the backlog or the
+/// dead `letters`.
 pub fn settle_format(dir: &Path, identity: &mut Identity, codec: &Codec, letters: &Letters) -> Result<(), OpenError> {
     if codec.is_plain() && identity.keys.is_empty() {
         return Ok(());
@@ -136,10 +137,11 @@ pub fn settle_format(dir: &Path, identity: &mut Identity, codec: &Codec, letters
             delivered.extend(check_keys(&dir.join(&name), identity.tag(&name), &known)?);
         }
         check_letters(letters, &gone)?;
-        // Last: with a key that was missing by mistake and is put back, they are of use.
+        // Delete only after all checks have passed. If a key is missing by mistake and is restored, these segments are
+        // useful again.
         for store in &delivered {
             if !segment::remove(store) {
-                return Err(OpenError(format!("cannot remove {}, whose key is gone", store.display())));
+                return Err(OpenError(format!("cannot remove {}, a delivered segment whose key is no longer in outbox.key_file", store.display())));
             }
         }
         identity.keys.retain(|key| known.contains(key));
@@ -150,8 +152,10 @@ pub fn settle_format(dir: &Path, identity: &mut Identity, codec: &Codec, letters
     identity.keep(dir)
 }
 
-/// Events that wait in the lane at `dir` are encrypted with keys that are `known`, or not at all. Returns the stores with other keys, all
-/// of which is delivered: left there, they would stop the lane when it goes back for another cluster (`again`).
+/// Checks that the backlog of the lane at `dir` is unencrypted or uses a `known` key.
+///
+/// Returns the fully delivered segments that use other keys. If kept, they would block the lane when it rewinds after a
+/// failover (see `redelivery`).
 fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, OpenError> {
     let failed = |e| OpenError(format!("cannot read {}: {e}", dir.display()));
     let found = survey(dir, tag).map_err(failed)?;
@@ -164,8 +168,8 @@ fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, Ope
             Err(e) if waits => return Err(failed(e)),
             Ok(Some(key)) if waits && !known.contains(&key) => {
                 return Err(OpenError(format!(
-                    "{}: events that wait there are encrypted with the key {key}, which outbox.key_file does not have; put that key back \
-                     into the file, below the new one, until they are delivered",
+                    "undelivered events in {} are encrypted with the key {key}, which is missing from \
+                     outbox.key_file; put that key back into the file, below the new one, until they are delivered",
                     dir.display()
                 )));
             }
@@ -176,15 +180,16 @@ fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, Ope
     Ok(delivered)
 }
 
-/// No dead letter needs a key that is `gone`.
+/// Checks that no dead letter is encrypted with a key in `gone`.
 fn check_letters(letters: &Letters, gone: &[KeyId]) -> Result<(), OpenError> {
     let all = letters.list().map_err(|e| OpenError(format!("cannot read {}: {e}", letters.dir().display())))?;
     for letter in &all {
-        // One that is damaged needs none any more.
+        // A damaged dead letter no longer needs its key.
         if let Some(key) = letters.key(letter).ok().flatten().filter(|key| gone.contains(key)) {
             return Err(OpenError(format!(
-                "the dead letter {} is encrypted with the key {key}, which outbox.key_file does not have; put that key back into the \
-                 file, below the new one, until `tidegate outbox dead` has sent such letters again or dropped them",
+                "the dead letter {} is encrypted with the key {key}, which is missing from outbox.key_file; put that \
+                 key back into the file, below the new one, until you have retried or dropped such events with \
+                 `tidegate outbox dead-letters`",
                 letter.id()
             )));
         }
@@ -192,7 +197,7 @@ fn check_letters(letters: &Letters, gone: &[KeyId]) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// The lanes in the outbox at `dir`, by name.
+/// Returns the sorted names of the lanes in the outbox at `dir`.
 pub fn lane_names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let dirs = entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir()));
@@ -202,8 +207,10 @@ pub fn lane_names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Lanes that are not among `known` and have events to deliver: without a reader these would wait for ever. Of the others the stores are
-/// removed, which nobody would count or tidy any more; a lane that comes back goes on with its sequences.
+/// Returns the lanes that are not in `known` but still have a backlog, so that they get a reader.
+///
+/// Deletes the segments of drained unknown lanes, which nothing would count or clean up otherwise. A lane that is
+/// configured again continues its sequence numbers.
 pub fn abandoned(dir: &Path, identity: &Identity, known: &[String]) -> Result<Vec<String>, OpenError> {
     let mut abandoned = Vec::new();
     for name in lane_names(dir).into_iter().filter(|name| !known.contains(name)) {
@@ -213,7 +220,7 @@ pub fn abandoned(dir: &Path, identity: &Identity, known: &[String]) -> Result<Ve
             tracing::warn!(
                 lane = name,
                 events,
-                "this lane is in the configuration no more; its events are delivered nevertheless"
+                "this lane is no longer configured, but its remaining events will still be delivered"
             );
             abandoned.push(name);
         } else if found.confirmed >= found.last {

@@ -1,4 +1,5 @@
-//! Keeps the lanes tidy, off the commit path: prepares next stores, writes positions down, removes what was drained.
+//! Runs outbox maintenance off the commit path: prepares the next segments, syncs confirmed positions and removes
+//! drained segments.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock};
@@ -13,20 +14,21 @@ use super::wear::Scale;
 use tidegate_common::sys::pulse::Work;
 use tidegate_common::sys::tasks::panic_message;
 
-/// How often the keeper looks around: often enough that the next store is ready before a fast lane needs it.
+/// Interval between maintenance passes, short enough that a fast lane's next segment is ready in time.
 const TICK: Duration = Duration::from_millis(100);
 
-/// A confirmed position is on disk at most this long after it was confirmed. What lies between is sent once
-/// more after a power cut, and the broker drops it.
+/// Maximum delay until a confirmed position is on disk. After a power cut, events confirmed within it are sent again,
+/// and the broker drops them as duplicates.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
-/// A next store that could not be made is tried again after this long: a full disk is not kept busy by it.
+/// Delay before retrying to prepare a segment, so that a full disk is not kept busy.
 const PREPARE_AGAIN: Duration = Duration::from_secs(1);
 
-/// Drained stores that are kept per lane, so that repeated events can be told after a restart, and for a cluster that comes after one that died.
+/// Maximum bytes of drained segments kept per lane, for deduplication after a restart and for redelivery after a
+/// failover.
 pub const KEEP_BYTES_MAX: u64 = 64 << 20;
 
-/// The keeper's bell.
+/// Wakes or stops the outbox's maintenance thread.
 #[derive(Debug, Default)]
 pub struct Bell {
     rung: Mutex<Rung>,
@@ -40,13 +42,13 @@ struct Rung {
 }
 
 impl Bell {
-    /// The keeper looks around now rather than at its next turn.
+    /// Starts a maintenance pass immediately instead of at the next tick.
     pub fn ring(&self) {
         self.rung.lock().unwrap_or_else(PoisonError::into_inner).look = true;
         self.changed.notify_all();
     }
 
-    /// The keeper ends after what it does now.
+    /// Stops the maintenance thread after its current pass.
     pub fn stop(&self) {
         self.rung.lock().unwrap_or_else(PoisonError::into_inner).stop = true;
         self.changed.notify_all();
@@ -62,18 +64,18 @@ impl Bell {
     }
 }
 
-/// The keeper's thread.
+/// Runs maintenance passes over all lanes until the thread is told to stop.
 pub fn run(lanes: &RwLock<Vec<Arc<Lane>>>, meters: &Meters, bell: &Bell, scale: &Scale) {
-    let (work, mut turns, mut weighed) = (Work::new("keeper of the outbox"), Vec::<Turn>::new(), scale.turns());
+    let (work, mut turns, mut weighed) = (Work::new("outbox maintenance"), Vec::<Turn>::new(), scale.turns());
     loop {
         let piece = work.begin();
-        // Lanes are added at the end and never taken away.
+        // Lanes are only ever appended, so their indexes are stable.
         let lanes = lanes.read().unwrap_or_else(PoisonError::into_inner).clone();
         turns.resize_with(lanes.len(), || Turn { synced: Instant::now(), unprepared: None });
         for (lane, turn) in lanes.iter().zip(&mut turns) {
-            // sled asserts in places. Without a keeper nothing would be given back any more.
+            // sled can panic on its assertions. If this thread died, disk space would never be freed again.
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| look_after(lane, turn))) {
-                tracing::error!(lane = lane.name, reason = panic_message(panic.as_ref()), "the keeper panicked");
+                tracing::error!(lane = lane.name, reason = panic_message(panic.as_ref()), "outbox maintenance panicked");
             }
         }
         if let Some(lane) = lanes.first() {
@@ -88,11 +90,11 @@ pub fn run(lanes: &RwLock<Vec<Arc<Lane>>>, meters: &Meters, bell: &Bell, scale: 
     }
 }
 
-/// What the keeper remembers of a lane.
+/// The maintenance thread's timers for one lane.
 struct Turn {
-    /// When the position was written down.
+    /// When the confirmed position was last synced.
     synced: Instant,
-    /// When the next store could not be made.
+    /// When preparing the next segment last failed.
     unprepared: Option<Instant>,
 }
 
@@ -111,7 +113,7 @@ fn look_after(lane: &Lane, Turn { synced, unprepared }: &mut Turn) {
     lane.meter.show(&lane.status(), lane.clock.unix_ms());
 }
 
-/// Makes the next store when it will soon be needed, and reserves its sequences.
+/// Creates the next segment shortly before it is needed, and reserves its sequence numbers.
 fn prepare(lane: &Lane, unprepared: &mut Option<Instant>) {
     let (soon, last, first) = {
         let book = lane.book();
@@ -133,17 +135,17 @@ fn prepare(lane: &Lane, unprepared: &mut Option<Instant>) {
             *unprepared = None;
         }
         Err(e) => {
-            // The same again and again is one line in the log.
+            // Log only the first of consecutive failures.
             if unprepared.replace(Instant::now()).is_none() {
-                tracing::warn!(lane = lane.name, error = %e, "cannot prepare the next store; trying again");
+                tracing::warn!(lane = lane.name, error = %e, "cannot prepare the next outbox segment; retrying");
             }
         }
     }
 }
 
-/// Writes down what full stores hold, so that the next start need not read them.
+/// Writes the summaries of full segments, so that the next startup does not have to scan them.
 pub fn seal(lane: &Lane) {
-    // Nobody puts another store into the place of one that is being sealed.
+    // The lock keeps eviction from replacing a segment while it is being sealed.
     let _alone = lane.tidying.lock().unwrap_or_else(PoisonError::into_inner);
     let unsealed: Vec<_> = {
         let book = lane.book();
@@ -157,7 +159,7 @@ pub fn seal(lane: &Lane) {
     };
     for (first, seal) in unsealed {
         if let Err(e) = seal.write(&lane.store_dir(first), lane.settings.codec.encrypts()) {
-            tracing::debug!(lane = lane.name, error = %e, "cannot seal a store; the next start reads it instead");
+            tracing::debug!(lane = lane.name, error = %e, "cannot write a segment's summary; the next startup will scan the segment instead");
             return;
         }
         if let Some(store) = lane.book().stores.iter_mut().find(|s| s.first == first) {
@@ -166,7 +168,7 @@ pub fn seal(lane: &Lane) {
     }
 }
 
-/// Counts the last store's space anew, after a failure left something unknown in it.
+/// Measures the last segment's disk usage again, because a failed commit may have written an unknown amount.
 pub fn recount(lane: &Lane) {
     let mut book = lane.book();
     if let Some(store) = book.stores.back_mut() {
@@ -177,7 +179,7 @@ pub fn recount(lane: &Lane) {
     }
 }
 
-/// Removes drained stores whether or not repeated events may still need them: space is short.
+/// Frees space by removing drained segments, even those still kept for deduplication.
 pub fn reclaim(lane: &Lane) {
     if lane.book().cursor.unsynced().is_some() {
         sync_position(lane);
@@ -194,7 +196,7 @@ fn sync_position(lane: &Lane) {
     }
 }
 
-/// Removes drained stores that are needed no more.
+/// Removes drained segments that are no longer needed.
 fn tidy(lane: &Lane, pressed: bool) {
     let _alone = lane.tidying.lock().unwrap_or_else(PoisonError::into_inner);
     let next = || next_to_go(lane, &mut lane.book(), pressed);
@@ -206,19 +208,20 @@ fn tidy(lane: &Lane, pressed: bool) {
             lane.budget.release(store.disk);
             lane.book().stuck.remove(&store.first);
         } else {
-            // The same again and again is one line in the log.
+            // Log only the first failure for each segment.
             if lane.book().stuck.insert(store.first) {
-                tracing::warn!(dir = %dir.display(), "cannot remove a drained store; trying again");
+                tracing::warn!(dir = %dir.display(), "cannot remove a drained outbox segment; retrying");
             }
             stuck.push(store);
         }
     }
-    // As on a file system that is read-only for a while. They still take their space; the next round tries again.
+    // Keep the segments that could not be removed, for example on a read-only file system. They still use space, and
+    // the next pass retries.
     let mut book = lane.book();
     stuck.into_iter().rev().for_each(|store| book.stores.push_front(store));
 }
 
-/// Takes the oldest store out of the book, if it is drained and needed no more.
+/// Removes the oldest segment from the lane's state and returns it, if it is drained and no longer needed.
 fn next_to_go(lane: &Lane, book: &mut Book, pressed: bool) -> Option<Store> {
     let confirmed = book.cursor.synced();
     let growing = usize::from(book.active);
@@ -240,7 +243,7 @@ mod tests {
     use super::super::testing::Hung;
     use super::*;
 
-    /// After a power cut only the position on disk counts: what is missing behind it would be reported as lost.
+    /// After a power failure only the cursor on disk counts, and missing events after it would be reported as lost.
     #[test]
     fn a_store_goes_only_when_its_confirmation_is_on_disk() {
         let lane = Hung::new("a").writer().lane;

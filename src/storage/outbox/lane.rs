@@ -1,4 +1,4 @@
-//! What the parts of one lane share: its stores, its newest events in memory, its position and its numbers.
+//! The state that a lane's committer, reader and maintenance share: segments, cached blocks, cursor and loss log.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::fs::File;
@@ -33,154 +33,145 @@ use tidegate_common::observe::news::News;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::OnFull;
 
-/// Newest events kept in memory, by payload: a reader that keeps up never touches the disk.
+/// Maximum payload bytes of the newest events cached in memory, so that a reader that keeps up never reads from disk.
 pub const TAIL_BYTES_MAX: usize = 1 << 20;
 
-/// The ledger's file is written anew when it has so many lines more than twice what it needs. With 64 entries it has at most 192 lines of
-/// some 120 bytes, which [`super::notes::LANE_BYTES`] counts.
+/// The loss log file is rewritten once it has this many lines more than twice its entries. With 64 entries it has at
+/// most 192 lines of about 120 bytes, which [`super::metadata::LANE_BYTES`] accounts for.
 const LEDGER_LINES_SPARE: usize = 64;
 
-/// A lane can have so many full stores at least, whatever its `max_bytes` says.
+/// Minimum number of full segments that a lane may use, even if its `max_bytes` is smaller.
 const STORES_MIN: u64 = 3;
 
-/// Devices with the most disk space that its status names.
+/// Number of devices with the highest disk usage that a lane's status lists.
 pub const TOP_DEVICES: usize = 3;
 
-/// Settings of a lane.
+/// The settings and shared services that a lane is opened with.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Its directory.
     pub dir: PathBuf,
-    /// Marks its blocks.
+    /// Stream tag that is written into every block of the lane.
     pub tag: u64,
-    /// How events lie in them.
     pub codec: Arc<Codec>,
-    /// Wait for the disk.
+    /// Whether commits sync to disk before they are acknowledged.
     pub durable: bool,
-    /// The sync barrier is known to be reached; else the first store proves it.
+    /// Whether the sync barrier has been verified. If not, the first segment verifies it.
     pub proven: Arc<AtomicBool>,
-    /// Largest record.
+    /// Maximum size of an event record, in bytes.
     pub record_bytes_max: u64,
-    /// A store is full at this many bytes.
+    /// Size at which a segment is full, in bytes.
     pub store_bytes_max: u64,
-    /// How long a repeated event gets the first answer.
+    /// Duration of the deduplication window.
     pub window: Duration,
-    /// How long a commit waits for more events.
+    /// How long a commit waits for more events before it is written.
     pub commit_wait: Duration,
-    /// Wakes the keeper.
+    /// Wakes the maintenance thread.
     pub keeper: Arc<Bell>,
-    /// Takes events that can never be delivered.
     pub dead: Arc<DeadLetters>,
-    /// Makes room when there is none.
+    /// Evicts old events when the disk budget is exhausted.
     pub relief: Arc<Relief>,
 }
 
-/// One lane.
+/// One lane of the outbox, shared by its committer, its reader and the maintenance thread.
 #[derive(Debug)]
 pub struct Lane {
-    /// Its name.
     pub name: String,
-    /// Its settings.
     pub settings: Settings,
-    /// Labels events.
+    /// Provides the acceptance time of events.
     pub clock: Clock,
-    /// Appends on their way to the disk.
+    /// Appends waiting for the committer.
     pub queue: Queue,
-    /// Disk space of all lanes.
+    /// The disk budget shared with all other lanes.
     pub budget: Arc<Budget>,
-    /// Who takes its disk space.
+    /// Disk usage per sender and device.
     pub holders: Holders,
-    /// Its metrics.
     pub meter: Meter,
-    /// What the log was told of a disk that refuses.
+    /// Suppresses repeated log lines about the same disk error.
     pub news: News,
-    /// Told after every commit.
+    /// Wakes waiting readers after every commit.
     pub grew: Notify,
-    /// The store that is ready to be the next one.
+    /// The empty segment that was prepared to become the next active one.
     pub spare: Mutex<Option<Spare>>,
-    /// Sequences up to here are reserved on disk.
+    /// Highest sequence number that is reserved on disk.
     pub reserved: Mutex<Seq>,
-    /// Held while stores are removed, so that only one thread does.
+    /// Ensures that only one thread at a time removes or replaces segments.
     pub tidying: Mutex<()>,
     policy: Mutex<Policy>,
-    /// Full stores whose databases are still open: closing one takes time that a commit should not.
+    /// Full segments whose databases are still open. Closing one is too slow for the commit path.
     retired: Mutex<Vec<Active>>,
     mark: Mutex<MarkFile>,
-    /// It may have taken events since it was opened.
+    /// Whether the lane may have accepted events since it was opened.
     used: AtomicBool,
-    /// Lines of the ledger's file; held while it is written.
+    /// Number of lines in the loss log file. The lock also serializes writes to that file.
     ledger_lines: Mutex<usize>,
     book: Mutex<Book>,
 }
 
-/// What changes with every commit and confirmation. Locked only for a moment.
+/// The part of a lane that changes with every commit and confirmation. Hold its lock only briefly.
 #[derive(Debug, Default)]
 pub struct Book {
-    /// The stores that have events, oldest first. While `active`, the last of them still grows.
+    /// The segments that contain events, oldest first.
     pub stores: VecDeque<Store>,
-    /// The last store still grows.
+    /// Whether the last segment still receives commits.
     pub active: bool,
-    /// It is more than half full.
+    /// Whether the active segment is more than half full.
     pub half_full: bool,
-    /// The last sequence on disk, or known to be lost.
+    /// The highest sequence number that is on disk or known to be lost.
     pub last: Seq,
-    /// The confirmed position.
+    /// The position up to which Pulsar has confirmed events.
     pub cursor: Cursor,
-    /// What was lost.
     pub ledger: Ledger,
-    /// Why the lane takes no events.
+    /// The reason why the lane currently rejects events, if it does.
     pub refusing: Option<String>,
-    /// The uplink has read up to here and may have it on its way; 0: nothing is.
+    /// Highest sequence number that the uplink has read and may have in flight; 0 if none. These events cannot be
+    /// evicted.
     pub reading: Seq,
-    /// What is confirmed and kept all the same.
+    /// The confirmed events that are retained for redelivery after a failover.
     pub again: Again,
-    /// These drained stores could not be removed.
+    /// Drained segments that could not be removed.
     pub stuck: BTreeSet<Seq>,
-    /// This store is about to be given up or thinned out: whoever wants to read it waits.
+    /// The segment that is being evicted or thinned. Readers wait until that is done.
     pub leaving: Option<Seq>,
     tail: VecDeque<Recent>,
     tail_bytes: usize,
 }
 
-/// A store on disk.
+/// A lane's record of one segment on disk.
 #[derive(Clone, Debug)]
 pub struct Store {
-    /// First sequence; names the directory.
+    /// The segment's first sequence number, which is also its directory name.
     pub first: Seq,
-    /// What is in it.
     pub seal: Seal,
-    /// What it takes on disk, as counted in the budget.
+    /// Bytes that the segment is charged in the disk budget.
     pub disk: u64,
-    /// The seal is written.
+    /// Whether the summary has been written to disk.
     pub sealed: bool,
-    /// When its last event was accepted, on the steady clock.
+    /// When the segment's last event was accepted, by the monotonic clock.
     pub newest: Instant,
-    /// Who takes its disk space.
+    /// The segment's disk usage per sender and device.
     pub held: Arc<Held>,
 }
 
-/// A block, or a large event, in memory.
+/// A recently committed block, or a reassembled large event, kept in memory.
 #[derive(Clone, Debug)]
 pub struct Recent {
-    /// Its sequences and time.
     pub head: Head,
-    /// Its records.
     pub payload: Bytes,
 }
 
-/// Where an event can be read.
+/// The place from which a reader gets its next events.
 #[derive(Debug)]
 pub enum Place {
-    /// In memory: these and no others, in order.
+    /// The events are in these cached blocks, in order.
     Memory(Vec<Recent>),
-    /// In the store of this name, which has events up to this sequence.
+    /// The events are in the segment with the given first and last sequence number.
     Store(Seq, Seq),
-    /// Nowhere yet.
+    /// The events are not available yet, so the reader must wait.
     Future,
 }
 
 impl Lane {
-    #[allow(clippy::too_many_arguments)] // the parts of a lane, each made elsewhere
+    #[allow(clippy::too_many_arguments)] // the parts are created separately during recovery
     pub(super) fn new(
         name: String,
         settings: Settings,
@@ -214,23 +205,23 @@ impl Lane {
         }
     }
 
-    /// The book. A panic elsewhere leaves it usable: every change to it is complete in one step.
+    /// Locks the lane's state. Poisoning is ignored, because every change is applied in one step.
     pub fn book(&self) -> MutexGuard<'_, Book> {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Directory of the store whose first sequence is `first`.
+    /// Returns the directory of the segment whose first sequence number is `first`.
     pub fn store_dir(&self, first: Seq) -> PathBuf {
         self.settings.dir.join(segment::dir_name(first))
     }
 
-    /// Takes a full store, everything in it flushed, to be closed later.
+    /// Hands a full, flushed segment to the maintenance thread, which closes it.
     pub fn retire(&self, store: Active) {
         self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(store);
         self.settings.keeper.ring();
     }
 
-    /// Removes the store that was prepared and is not needed.
+    /// Removes the prepared segment, if there is one, and releases its disk space.
     pub fn discard_spare(&self) {
         if let Some(spare) = self.spare.lock().unwrap_or_else(PoisonError::into_inner).take() {
             self.budget.release(spare.disk_bytes());
@@ -238,14 +229,15 @@ impl Lane {
         }
     }
 
-    /// Closes the databases of full stores. None of them is removed meanwhile: a file takes its space as long as it is open.
+    /// Closes the databases of full segments. Blocks removals meanwhile, because a deleted file uses space while it is
+    /// still open.
     pub fn drop_retired(&self) {
         let _alone = self.tidying.lock().unwrap_or_else(PoisonError::into_inner);
         let stores = std::mem::take(&mut *self.retired.lock().unwrap_or_else(PoisonError::into_inner));
         drop(stores);
     }
 
-    /// Closes the database of the full store that is about to be removed, while `tidying` is held.
+    /// Closes the database of a full segment before its removal. The caller must hold `removal_lock`.
     pub fn close(&self, first: Seq) {
         let mut retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner);
         let at = retired.iter().position(|store| store.first() == first);
@@ -254,10 +246,10 @@ impl Lane {
         drop(store);
     }
 
-    /// Hands the lane's position to the kernel; `clean`: nothing will follow.
+    /// Writes the lane's checkpoint without syncing. `clean` declares that no more writes follow.
     pub fn write_mark(&self, clean: bool) -> io::Result<()> {
         let mut file = self.mark.lock().unwrap_or_else(PoisonError::into_inner);
-        // Without waiting for the disk a power cut leaves doubt; not so where there was nothing that it could have lost.
+        // A non-durable lane that has stored nothing yet counts as clean, because a power cut cannot lose any events.
         let clean = clean || !self.settings.durable && !self.used.load(Ordering::Acquire);
         let mark = {
             let book = self.book();
@@ -266,17 +258,19 @@ impl Lane {
         file.write(&mark)
     }
 
-    /// Puts the lane's position on disk.
+    /// Writes the lane's checkpoint, and syncs it if the lane is durable.
     pub fn sync_mark(&self, clean: bool) -> io::Result<()> {
         self.put_mark(clean, self.settings.durable)
     }
 
-    /// The same at the start, also where nothing else waits for the disk: no power cut finds the mark of an earlier run.
+    /// Writes and syncs the checkpoint at startup, even in a non-durable lane. A power cut then cannot bring back an
+    /// earlier run's checkpoint.
     pub fn open_mark(&self) -> io::Result<()> {
         self.put_mark(false, true)
     }
 
-    /// Before a store gets its first event. Where nothing waits for the disk: from here on a power cut leaves doubt.
+    /// Records in a non-durable lane that a power cut may lose events from now on. Call it before a segment's first
+    /// event.
     pub fn begin_use(&self) -> io::Result<()> {
         if self.settings.durable || self.used.swap(true, Ordering::AcqRel) {
             return Ok(());
@@ -296,21 +290,20 @@ impl Lane {
         Ok(())
     }
 
-    /// Damage: enters sequences that are gone into the ledger, as far as they are not known to be, and passes over them.
+    /// Records the events in `gap` as lost to damage, unless they are already confirmed or lost. Readers skip them.
     pub fn lose(&self, gap: Gap, why: &str) {
         let news = self.book().cursor.unknown(gap);
         for gap in news {
-            tracing::error!(lane = self.name, first = gap.0, last = gap.1, reason = why, "events are lost");
-            // Gone they are, whether or not this can be written.
+            tracing::error!(lane = self.name, first = gap.0, last = gap.1, reason = why, "stored events are lost and will not be delivered");
+            // The events are gone even if the loss log cannot be written.
             if let Err(e) = self.give_up(Loss::all(gap, Reason::Damaged, self.clock.unix_ms())) {
-                tracing::error!(lane = self.name, error = %e, "cannot write the ledger of losses");
+                tracing::error!(lane = self.name, error = %e, "cannot write the loss log");
                 self.book().cursor.lose(gap);
             }
         }
     }
 
-    /// Enters a loss into the ledger, and once it is there on disk, passes over it: nobody is handed these events any more.
-    /// After an error nothing has changed.
+    /// Durably records `loss` in the loss log, then makes readers skip its events. Changes nothing on error.
     pub fn give_up(&self, loss: Loss) -> io::Result<()> {
         self.enter(loss, || Ok(()))?;
         self.book().cursor.lose(loss.gap());
@@ -318,7 +311,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Enters a loss into the ledger, and once it is there on disk, does `then`, before the next loss is entered.
+    /// Durably records `loss` in the loss log, then runs `then` before any other loss can be recorded.
     pub fn enter(&self, loss: Loss, then: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut lines = self.ledger_lines.lock().unwrap_or_else(PoisonError::into_inner);
         let mut ledger = {
@@ -330,7 +323,7 @@ impl Lane {
         if *lines > 2 * ledger.losses().len() + LEDGER_LINES_SPARE {
             match write_ledger(&self.settings.dir, &ledger) {
                 Ok(()) => *lines = ledger.losses().len(),
-                Err(e) => tracing::warn!(lane = self.name, error = %e, "cannot shorten the ledger of losses"),
+                Err(e) => tracing::warn!(lane = self.name, error = %e, "cannot compact the loss log"),
             }
         }
         add_loss(&self.settings.dir, &loss)?;
@@ -341,26 +334,26 @@ impl Lane {
         then()
     }
 
-    /// What its configuration says of its space.
     pub fn policy(&self) -> Policy {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From here on this holds.
     pub fn set_policy(&self, policy: Policy) {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner) = policy;
     }
 
-    /// Reserves `bytes` of the budget for a commit that has `reserved` already, or says what is full, or whose share is used up.
+    /// Reserves `bytes` for a commit that has already `reserved` some. Fails if the lane's limit, the disk budget or
+    /// the sender's share is exhausted.
     pub fn reserve(&self, bytes: u64, reserved: u64, sender: Option<&str>) -> Result<(), Short> {
         let policy = self.policy();
         if let Some(max) = policy.bytes_max {
-            // The newest store cannot make room for itself.
+            // Allow a few segments, because the active one cannot be evicted.
             let max = max.max(STORES_MIN * self.settings.store_bytes_max);
             let used = self.book().stores.iter().map(|s| s.disk).sum::<u64>() + reserved;
             if used.saturating_add(bytes) > max {
                 let reason = format!(
-                    "{used} of this lane's max_bytes = {max} are used; raise it, or wait until the uplink has drained some"
+                    "{used} of this lane's max_bytes = {max} are used; raise it, or wait until the uplink has \
+                     delivered more events"
                 );
                 return Err(Short { reason, missing: used.saturating_add(bytes) - max, own: true, ..Short::default() });
             }
@@ -371,24 +364,23 @@ impl Lane {
         }
         self.budget.reserve(bytes)?;
         let left = self.budget.left();
-        // As long as all senders together are below the limit, each of them is.
+        // If all senders together are within the fair share, then so is each of them.
         let Some(sender) = sender.filter(|_| holders::missing(self.budget.used(), left) > 0) else { return Ok(()) };
         let Some(held) = self.settings.relief.held_by(sender, &policy) else { return Ok(()) };
         leave_room(sender, held + bytes, left).inspect_err(|_| self.budget.release(bytes))
     }
 
-    /// Charges `bytes` of the event `seq` to those who sent it.
+    /// Charges `bytes` to the sender and the device of the event `seq`.
     pub fn charge(&self, seq: Seq, sender: Option<&str>, device: &str, bytes: u64) {
         let book = self.book();
         let at = book.stores.partition_point(|store| store.seal.last < seq);
         if let Some(store) = book.stores.get(at) {
-            // Compressed events take less disk space than they have bytes.
+            // Scale by the segment's compression ratio.
             let disk = u128::from(bytes) * u128::from(store.disk) / u128::from(store.seal.payload.max(1));
             store.held.charge(&self.holders, sender, device, u64::try_from(disk).unwrap_or(bytes).min(bytes));
         }
     }
 
-    /// The lane in numbers.
     pub fn status(&self) -> LaneStatus {
         let dead_letters = self.settings.dead.count(&self.name);
         let book = self.book();
@@ -409,33 +401,33 @@ impl Lane {
     }
 }
 
-/// Fails if `sender` would hold more than its fair share of what it holds and what is `left`.
+/// Fails if `held` bytes exceed the fair share of `sender`, given that `left` bytes are free.
 fn leave_room(sender: &str, held: u64, left: u64) -> Result<(), Short> {
     let missing = holders::missing(held, left);
     if missing == 0 {
         return Ok(());
     }
     let reason = format!(
-        "{sender} has used up its share of the disk: it holds {held} bytes, and the last {left} are left to other senders; wait until \
-         the uplink has drained some, or raise max_bytes"
+        "{sender} has used up its share of the disk: it holds {held} bytes, and the last {left} are reserved for \
+         other senders; wait until the uplink has delivered more events, or raise max_bytes"
     );
     Err(Short { reason, missing, share: true, ..Short::default() })
 }
 
 impl Book {
-    /// The book of a lane that was found on disk.
     pub fn new(stores: VecDeque<Store>, last: Seq, cursor: Cursor, ledger: Ledger) -> Self {
         Self { stores, last, cursor, ledger, ..Self::default() }
     }
 
-    /// Events that wait for the uplink.
+    /// Returns the number of events that wait for delivery.
     fn waiting(&self) -> u64 {
         let confirmed = self.cursor.confirmed();
         let absent: u64 = self.stores.iter().map(|s| s.seal.absent_after(s.first, confirmed)).sum();
         self.cursor.waiting(self.last).saturating_sub(absent)
     }
 
-    /// When the first event from `seq` on was accepted: exact while it is in memory, else in proportion within its store.
+    /// Returns when the first event at or after `seq` was accepted. Exact for cached events, otherwise interpolated
+    /// within the segment.
     fn accepted_ms(&self, seq: Seq) -> Option<i64> {
         let store = self.stores.iter().find(|s| s.seal.last >= seq)?;
         let recent = self.tail.get(self.tail.partition_point(|t| t.head.last < seq));
@@ -445,7 +437,8 @@ impl Book {
         }
     }
 
-    /// Stores that could be given up: full, not drained, and not on their way. `largest` are the devices that hold most.
+    /// Returns the segments that can be evicted: full, not drained and not in flight. `largest` names the lane's
+    /// largest devices.
     pub fn offers(&self, largest: &HashSet<Box<str>>) -> Vec<Offer> {
         let offer =
             |s: &Store| Offer { first: s.first, disk: s.disk, halvings: s.seal.halvings, largest: s.held.of(largest) };
@@ -457,7 +450,7 @@ impl Book {
         !grows && store.first > self.reading && store.seal.last > self.cursor.confirmed()
     }
 
-    /// Keeps readers out of a store that is about to be given up. `None`: it may not leave any more.
+    /// Blocks readers from a segment that is about to be evicted. Returns `None` if the segment is no longer evictable.
     pub fn lead_out(&mut self, first: Seq) -> Option<Store> {
         let store = self.stores.iter().find(|s| s.first == first).filter(|s| self.may_leave(s))?.clone();
         self.leaving = Some(first);
@@ -469,13 +462,12 @@ impl Book {
         Some(store)
     }
 
-    /// Takes a store out.
     pub fn remove(&mut self, first: Seq) -> Option<Store> {
         let at = self.stores.iter().position(|s| s.first == first)?;
         self.stores.remove(at)
     }
 
-    /// Keeps what was committed last in memory, as much as is allowed.
+    /// Caches a newly committed block, and drops the oldest ones beyond [`TAIL_BYTES_MAX`].
     pub fn remember(&mut self, recent: Recent) {
         self.tail_bytes += recent.payload.len();
         self.tail.push_back(recent);
@@ -486,7 +478,8 @@ impl Book {
         }
     }
 
-    /// Where the events at or after `from` are; about `max_bytes` of them if in memory.
+    /// Locates the events at or after `from` and marks them as in flight. Returns about `max_bytes` of them if they are
+    /// cached.
     pub fn locate(&mut self, from: Seq, max_bytes: usize) -> Place {
         let place = self.find(from, max_bytes);
         let last = match &place {

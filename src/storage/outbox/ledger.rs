@@ -1,35 +1,34 @@
-//! What a lane has given up, and why: ranges of sequences that stay few however much was lost. [pure]
+//! Records which events of a lane were lost and why, in a bounded number of sequence ranges. [pure]
 //!
-//! Sums are exact for ever. Where the ranges lie is exact ahead of the confirmed position, where the reader needs it;
-//! behind it neighbours are folded into one.
+//! The totals always stay exact. The ranges are exact beyond the confirmed position, where the reader needs them.
+//! Behind it, neighboring ranges are merged.
 
 use serde::{Deserialize, Serialize};
 
 use super::Seq;
 use super::cursor::Gap;
 
-/// Entries behind the confirmed position. Ahead of it there is at most one for each block that is damaged.
+/// Maximum number of entries behind the confirmed position. Beyond it, there is at most one per damaged block.
 pub const ENTRIES_MAX: usize = 64;
 
-/// Why events are gone.
+/// The reason why acknowledged events will never be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum Reason {
-    /// The disk does not have them any more.
+    /// The events were corrupted or lost on disk.
     Damaged,
-    /// The budget was used up, and the oldest went (`on_full`).
+    /// The disk budget was exhausted, and the oldest events were evicted (`on_full`).
     Full,
-    /// The budget was used up, and of old events some of each device went (`on_full = "thin"`).
+    /// The disk budget was exhausted, and old events of each device were thinned (`on_full = "thin"`).
     Thinned,
-    /// The broker refused them for themselves; they are among the dead letters.
+    /// The broker permanently rejected the events, and they became dead letters.
     DeadLetter,
 }
 
 impl Reason {
-    /// All of them.
     pub const ALL: [Self; 4] = [Self::Damaged, Self::Full, Self::Thinned, Self::DeadLetter];
 
-    /// For machines, in ledgers, reports and metrics.
+    /// Returns the machine-readable code used in the loss log, in reports and in metrics.
     pub fn code(self) -> &'static str {
         match self {
             Self::Damaged => "damaged",
@@ -41,7 +40,7 @@ impl Reason {
 }
 
 impl From<String> for Reason {
-    /// Words that are no code are those of an earlier version, which knew damage alone.
+    /// Parses a code. Any other text comes from an earlier release, which recorded only damage.
     fn from(code: String) -> Self {
         Self::ALL.into_iter().find(|reason| reason.code() == code).unwrap_or(Self::Damaged)
     }
@@ -53,35 +52,33 @@ impl From<Reason> for String {
     }
 }
 
-/// Events that are gone.
+/// A range of sequence numbers in which events were lost for one reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// They lie from this sequence on …
+    /// First sequence number of the range.
     pub first: Seq,
-    /// … up to this one.
+    /// Last sequence number of the range (inclusive).
     pub last: Seq,
-    /// How many are gone for this reason. Fewer than the range has if others of it were delivered, or went before.
-    /// 0 stands in ledgers of an earlier version, for all.
+    /// Number of events lost for this reason. It is less than the range if some were delivered or lost earlier. Logs of
+    /// earlier releases have 0, which means the whole range.
     #[serde(default)]
     pub events: u64,
-    /// Why.
     pub reason: Reason,
-    /// When it was found or decided, ms since 1970; of several the last time.
+    /// When the loss was detected or decided, in Unix milliseconds. Merged entries keep the latest time.
     pub at_ms: i64,
 }
 
 impl Loss {
-    /// All of a range.
+    /// Creates a loss that covers every event in `gap`.
     pub fn all(gap: Gap, reason: Reason, at_ms: i64) -> Self {
         Self { first: gap.0, last: gap.1, events: span(gap), reason, at_ms }
     }
 
-    /// The range.
     pub fn gap(&self) -> Gap {
         (self.first, self.last)
     }
 
-    /// Both as one, which covers what lies between them.
+    /// Merges two losses into one whose range also spans the events between them.
     fn with(self, other: Self) -> Self {
         let gap = (self.first.min(other.first), self.last.max(other.last));
         let events = self.events.saturating_add(other.events).min(span(gap));
@@ -93,15 +90,15 @@ fn span(gap: Gap) -> u64 {
     (gap.1 - gap.0).saturating_add(1)
 }
 
-/// All losses of a lane.
+/// The record of all events that a lane has lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ledger {
-    /// By first sequence.
+    /// Sorted by first sequence number.
     losses: Vec<Loss>,
 }
 
 impl Ledger {
-    /// Enters a loss. What touches one of the same reason becomes one with it.
+    /// Adds a loss, merging it with adjacent or overlapping entries that have the same reason.
     pub fn add(&mut self, loss: Loss) {
         if loss.first > loss.last {
             return;
@@ -120,7 +117,7 @@ impl Ledger {
         self.losses.insert(at, loss);
     }
 
-    /// Makes one of the nearest entries of a reason that lie up to `behind`, until there are at most `most` of these.
+    /// Merges the closest entries with the same reason until at most `most` entries end at or before `behind`.
     pub fn fold(&mut self, behind: Seq, most: usize) {
         while self.losses.iter().filter(|loss| loss.last <= behind).count() > most
             && let Some((at, next)) = self.nearest(behind)
@@ -132,7 +129,7 @@ impl Ledger {
         }
     }
 
-    /// The two entries of one reason with the fewest sequences between them.
+    /// Returns the indexes of the two closest entries with the same reason, among those up to `behind`.
     fn nearest(&self, behind: Seq) -> Option<(usize, usize)> {
         let mut before: [Option<(usize, Seq)>; Reason::ALL.len()] = Default::default();
         let mut nearest: Option<(u64, usize, usize)> = None;
@@ -145,22 +142,21 @@ impl Ledger {
         nearest.map(|(_, at, next)| (at, next))
     }
 
-    /// The entries, by first sequence.
+    /// Returns the entries, sorted by first sequence number.
     pub fn losses(&self) -> &[Loss] {
         &self.losses
     }
 
-    /// Ranges of which nothing is left in the lane.
+    /// Returns the ranges in which no event is left in the lane, which excludes thinned ranges.
     pub fn gaps(&self) -> impl Iterator<Item = Gap> + '_ {
         self.losses.iter().filter(|loss| loss.reason != Reason::Thinned).map(Loss::gap)
     }
 
-    /// How many events were lost, by reason, where there are any.
+    /// Returns the number of lost events for each reason that has any.
     pub fn sums(&self) -> Vec<(Reason, u64)> {
         Reason::ALL.into_iter().map(|reason| (reason, self.lost(reason))).filter(|(_, events)| *events > 0).collect()
     }
 
-    /// Events lost for `reason`.
     pub fn lost(&self, reason: Reason) -> u64 {
         self.losses.iter().filter(|loss| loss.reason == reason).map(|loss| loss.events).sum()
     }
@@ -185,7 +181,8 @@ mod tests {
     }
 
     proptest! {
-        /// Ranges that do not meet, in any order: sums stay exact, entries few, and what is ahead exactly where it was.
+        /// For disjoint ranges in any order, totals stay exact, entries stay few, and ranges ahead of the cursor keep
+        /// their exact bounds.
         #[test]
         fn sums_are_exact_and_entries_few(
             cuts in prop::collection::btree_set(1..100_000_u64, 2..200),

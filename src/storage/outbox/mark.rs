@@ -1,10 +1,9 @@
-//! How far a lane has come: a few numbers that are written after every commit without waiting for the disk,
-//! and synced now and then.
+//! Stores a lane's checkpoint: its last acknowledged and last confirmed sequence numbers.
 //!
-//! What the kernel has survives the death of this process, so after kill -9 the mark says exactly what was
-//! acknowledged, and a store that holds less is damaged. After a power cut it may lag behind: then it is a
-//! lower bound, which is told by the boot id. Overwriting in place needs no space, so that a confirmation can
-//! be written (and space be freed) on a full disk.
+//! The checkpoint is written after every commit and synced periodically. The page cache survives a process crash, so
+//! after `kill -9` the checkpoint is exact, and a segment with fewer events is damaged. After a power cut, detected by
+//! the boot ID, it is only a lower bound. The file is overwritten in place, so a confirmation can be recorded and space
+//! freed even on a full disk.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -16,33 +15,33 @@ use super::Seq;
 use super::survey::is_damage;
 
 const FILE: &str = "mark";
-/// Each slot in a page of its own, and only one of them written between two syncs: a power cut can tear one.
+/// Size of each of the file's two slots: one page. Only one slot is written between two syncs, so a power cut can tear
+/// at most one.
 const SLOT_BYTES: usize = 4096;
 const SLOT_LEN: usize = 4 + 8 + 8 + 8 + 1 + 36;
 
-/// The numbers.
+/// A lane's acknowledged and confirmed positions, as stored on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// Last sequence that was acknowledged.
+    /// Sequence number of the last acknowledged event.
     pub last: Seq,
-    /// Everything up to here is confirmed.
+    /// Sequence number up to which Pulsar has confirmed all events.
     pub confirmed: Seq,
-    /// The outbox was closed after this: nothing was written since.
+    /// Whether the outbox was closed cleanly, with no writes after this checkpoint.
     pub clean: bool,
-    /// What was acknowledged since the start did not wait for the disk.
+    /// Whether this run acknowledged events without syncing them.
     pub lax: bool,
 }
 
-/// A mark that was read, and what it is worth.
+/// A checkpoint read from disk, and whether it can be trusted to be current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// The numbers.
     pub mark: Mark,
-    /// They are exactly what was acknowledged, not only a lower bound.
+    /// Whether the positions are exact rather than a lower bound.
     pub exact: bool,
 }
 
-/// The file.
+/// A lane's checkpoint file, with two slots that are written alternately.
 #[derive(Debug)]
 pub struct MarkFile {
     file: Arc<File>,
@@ -52,7 +51,7 @@ pub struct MarkFile {
 }
 
 impl MarkFile {
-    /// Opens or makes the mark of the lane in `dir`. Its name is not durable before the directory is synced.
+    /// Opens or creates the checkpoint file in `dir`. A new file is not durable until the directory is synced.
     pub fn open(dir: &Path) -> io::Result<(Self, Option<Read>)> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(dir.join(FILE))?;
         let boot = boot_id();
@@ -60,13 +59,13 @@ impl MarkFile {
         let slot = newest.map_or(0, |n| 1 - n);
         let read = newest.and_then(|n| slots[usize::from(n)].as_ref());
         if file.metadata()?.len() < 2 * SLOT_BYTES as u64 {
-            file.write_all_at(&[0; SLOT_BYTES], SLOT_BYTES as u64)?; // takes its space now, while there is some
+            file.write_all_at(&[0; SLOT_BYTES], SLOT_BYTES as u64)?; // allocate now, before the disk fills up
         }
         let generation = read.map_or(0, |r| r.generation);
         Ok((Self { file: Arc::new(file), slot, generation, boot }, read.map(|r| r.judge(&boot))))
     }
 
-    /// Reads the mark of the lane in `dir` and changes nothing.
+    /// Reads the checkpoint of the lane in `dir` without creating or changing the file.
     pub fn peek(dir: &Path) -> io::Result<Option<Read>> {
         let file = match File::open(dir.join(FILE)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -76,7 +75,7 @@ impl MarkFile {
         Ok(newest.and_then(|n| slots[usize::from(n)].as_ref()).map(|r| r.judge(&boot_id())))
     }
 
-    /// Hands `mark` to the kernel.
+    /// Writes the checkpoint to the current slot without syncing.
     pub fn write(&mut self, mark: &Mark) -> io::Result<()> {
         self.generation += 1;
         let mut bytes = Vec::with_capacity(SLOT_BYTES);
@@ -84,18 +83,18 @@ impl MarkFile {
         bytes.extend_from_slice(&self.generation.to_le_bytes());
         bytes.extend_from_slice(&mark.last.to_le_bytes());
         bytes.extend_from_slice(&mark.confirmed.to_le_bytes());
-        // Earlier versions know 1 alone, and take anything else for open.
+        // Earlier releases know only 1 (clean) and treat any other value as not clean.
         bytes.push(if mark.clean { 1 } else { 2 * u8::from(mark.lax) });
         bytes.extend_from_slice(&self.boot);
         let crc = crc32fast::hash(&bytes[4..]);
         bytes[..4].copy_from_slice(&crc.to_le_bytes());
-        // The whole of it: before the kernel changes a part of a block it reads the rest, which a bad one does not give.
+        // Write the whole page. For a partial write the kernel first reads the block, which fails if the block is bad.
         bytes.resize(SLOT_BYTES, 0);
         self.file.write_all_at(&bytes, u64::from(self.slot) * SLOT_BYTES as u64)
     }
 
-    /// The file to sync so that everything written up to now is on disk; what is written from now on goes to
-    /// the other slot. Syncing needs no lock on the mark.
+    /// Switches to the other slot and returns the file, so that the caller can sync it without holding the checkpoint's
+    /// lock.
     pub fn turn_over(&mut self) -> Arc<File> {
         self.slot = 1 - self.slot;
         self.file.clone()
@@ -126,7 +125,7 @@ impl Slot {
     }
 }
 
-/// Both slots, and which of them is the newest.
+/// Reads both slots and returns them with the index of the newer one.
 fn read_slots(file: &File) -> io::Result<([Option<Slot>; 2], Option<u8>)> {
     let mut slots = [None, None];
     for (slot, place) in slots.iter_mut().zip([0, SLOT_BYTES as u64]) {
@@ -134,7 +133,7 @@ fn read_slots(file: &File) -> io::Result<([Option<Slot>; 2], Option<u8>)> {
         match file.read_exact_at(&mut bytes, place) {
             Ok(()) => *slot = Slot::parse(&bytes),
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {}
-            // A bad block is like a torn slot: the disk puts another one in its place when it is written.
+            // Treat a bad block like a torn slot. The disk remaps it on the next write.
             Err(e) if is_damage(&e) => {}
             Err(e) => return Err(e),
         }
@@ -147,13 +146,13 @@ fn read_slots(file: &File) -> io::Result<([Option<Slot>; 2], Option<u8>)> {
     Ok((slots, newest))
 }
 
-/// Names the running kernel's life; zeros where the system does not say, which counts as "another one".
+/// Returns the kernel's boot ID, or zeros if it is unavailable. Zeros always count as a different boot.
 fn boot_id() -> [u8; 36] {
     let text = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     text.get(..36).and_then(|t| t.try_into().ok()).unwrap_or([0; 36])
 }
 
-/// Makes the mark of the lane in `dir` what a power cut may leave: an older one, of another boot.
+/// Simulates a power cut by replacing the checkpoint in `dir` with an older one from another boot.
 #[cfg(test)]
 pub(super) fn as_after_a_power_cut(dir: &Path, last: Seq, confirmed: Seq) {
     std::fs::remove_file(dir.join(FILE)).unwrap();
@@ -162,7 +161,7 @@ pub(super) fn as_after_a_power_cut(dir: &Path, last: Seq, confirmed: Seq) {
     file.write(&Mark { last, confirmed, ..Mark::default() }).unwrap();
 }
 
-/// Makes the mark of the lane in `dir` what a power cut leaves of it when the disk has all that was written.
+/// Simulates a power cut that lost no writes, by changing the boot ID of the checkpoint in `dir`.
 #[cfg(test)]
 pub(super) fn of_another_boot(dir: &Path) {
     let read = MarkFile::peek(dir).unwrap().unwrap();
@@ -198,7 +197,7 @@ mod tests {
     #[test]
     fn a_mark_on_a_bad_block_keeps_no_lane_from_opening() {
         let dir = tempfile::tempdir().unwrap();
-        // Nothing is mapped at its beginning: reading that is an input/output error.
+        // Address 0 is unmapped, so reading the start of `/proc/self/mem` fails with EIO.
         std::os::unix::fs::symlink("/proc/self/mem", dir.path().join(FILE)).unwrap();
         assert_eq!(MarkFile::peek(dir.path()).unwrap(), None);
     }

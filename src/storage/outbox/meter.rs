@@ -1,4 +1,4 @@
-//! The outbox in numbers for /metrics.
+//! Prometheus metrics of the outbox and its lanes.
 
 use std::sync::atomic::AtomicU64;
 
@@ -12,13 +12,11 @@ use super::LaneStatus;
 use super::ledger::Reason;
 use crate::sync_barrier;
 
-/// Label of a lane's metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Label {
     lane: String,
 }
 
-/// Labels of discarded events.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct GivenUp {
     lane: String,
@@ -28,50 +26,48 @@ pub struct GivenUp {
 type Real = Gauge<f64, AtomicU64>;
 
 tidegate_common::metrics! {
-    /// Metrics of one lane.
     pub struct Meter of Label in Meters {
-        pub committed_events: Counter = "outbox_committed_events", "Events put on disk";
-        pub committed_bytes: Counter = "outbox_committed_bytes", "Bytes of events put on disk";
-        pub written_bytes: Counter = "outbox_written_bytes", "Bytes written for events, in whole pages";
+        pub committed_events: Counter = "outbox_committed_events", "Events written to the outbox";
+        pub committed_bytes: Counter = "outbox_committed_bytes", "Bytes of events written to the outbox";
+        pub written_bytes: Counter = "outbox_written_bytes", "Bytes written to disk for events, rounded up to whole pages";
         /// Buckets from 50 µs (memory) to 13 s (a failing SD card).
-        pub commit_seconds: Histogram = "outbox_commit_seconds", "Time a commit took",
+        pub commit_seconds: Histogram = "outbox_commit_seconds", "Duration of outbox commits",
             Histogram::new(exponential_buckets(50e-6, 2.0, 19));
         pub group_size: Histogram = "outbox_group_size", "Appends per commit",
             Histogram::new(exponential_buckets(1.0, 2.0, 12));
-        pub refused: Counter = "outbox_refused_events", "Events refused";
-        pub repeated: Counter = "outbox_repeated_events", "Events that were stored already";
-        lost: Counter = "outbox_lost_events", "Events lost on disk: by damage, or with the power";
+        pub refused: Counter = "outbox_refused_events", "Events that the outbox rejected";
+        pub repeated: Counter = "outbox_repeated_events", "Duplicate events that were already stored";
+        lost: Counter = "outbox_lost_events", "Events lost to disk corruption or a power cut";
         backlog_events: Gauge = "outbox_backlog_events", "Events not yet confirmed by Pulsar";
         backlog_bytes: Gauge = "outbox_backlog_bytes", "Bytes not yet confirmed by Pulsar";
-        oldest_seconds: Real = "outbox_oldest_age_seconds", "Age of the oldest store that has events not yet confirmed";
-        disk_bytes: Gauge = "outbox_disk_bytes", "Disk space in use";
+        oldest_seconds: Real = "outbox_oldest_age_seconds", "Age of the oldest event not yet confirmed by Pulsar";
+        disk_bytes: Gauge = "outbox_disk_bytes", "Disk space used by the lane";
         largest_device_bytes: Gauge = "outbox_largest_device_bytes",
-            "Disk space of the device that takes most; /v1/status names it";
+            "Disk space used by the lane's largest device, which /v1/status names";
         dead_letters: Gauge = "outbox_dead_letters",
-            "Events that Pulsar refused for themselves and that wait for somebody to look into them";
+            "Events that Pulsar rejected permanently and that wait for an operator";
     } shared {
-        given_up: Family<GivenUp, Counter> = "outbox_given_up_events",
-            "Events given up after they were acknowledged: the budget was used up, or the broker refused them";
+        given_up: Family<GivenUp, Counter> = "outbox_discarded_events",
+            "Acknowledged events that were evicted for space or moved to the dead letters";
         pub room: Real = "outbox_room_ratio",
-            "Part of outbox.max_bytes that new events may take, as far as the file system has room; 0: full";
-        pub dead_letters_dropped: Counter = "outbox_dead_letters_dropped", "Dead letters that made room for newer ones";
+            "Fraction of outbox.max_bytes available for new events, limited by free disk space; 0 when full";
+        pub dead_letters_dropped: Counter = "outbox_dead_letters_dropped", "Dead letters deleted to make space for newer ones";
         pub disk_written_bytes: Counter = "disk_written_bytes",
-            "Bytes written since the start to the disk that has the outbox, for whatever program";
-        fsyncs: Counter = "outbox_fsyncs", "Syncs that sled asked for, in all lanes";
+            "Bytes written by all programs to the outbox's disk since the gateway started";
+        fsyncs: Counter = "outbox_fsyncs", "Syncs requested by sled, across all lanes";
     }
 }
 
 impl Meters {
-    /// The metrics of one lane.
     pub fn lane(&self, name: &str) -> Meter {
-        // They are there from the beginning: a rate over one that appears misses its first count.
+        // Create the series up front, because `rate()` misses the first increase of a new series.
         for reason in Reason::ALL.into_iter().filter(|reason| *reason != Reason::Damaged) {
             drop(self.given_up.get_or_create(&GivenUp { lane: name.to_owned(), reason: reason.code() }));
         }
         self.of(Label { lane: name.to_owned() })
     }
 
-    /// Takes over what the barrier has counted since the last time.
+    /// Updates the fsync counter from the sync barrier's statistics.
     pub fn count_fsyncs(&self) {
         self.fsyncs.inc_by(sync_barrier::counts().calls.saturating_sub(self.fsyncs.get()));
     }
@@ -88,7 +84,7 @@ impl Meter {
         self.given_up.get_or_create_owned(&label).inc_by(events);
     }
 
-    /// Takes over the numbers of the lane at `now_ms`.
+    /// Updates the lane's gauges from `status`, as of `now_ms`.
     pub fn show(&self, status: &LaneStatus, now_ms: i64) {
         let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         self.backlog_events.set(gauge(status.backlog_events));

@@ -1,21 +1,24 @@
-//! The promise, on disk: events are acknowledged when they are durable, and stay until they are confirmed.
-//! Nothing outside knows what lies below `append`, `read`, `confirm` and `status`.
+//! The durable event queue between ingest and Pulsar. Events are acknowledged once they are on disk, and kept until
+//! Pulsar confirms them. Other modules see only `append`, `read`, `confirm` and `status`.
 //!
 //! ```text
-//! outbox/identity, identity.copy      who this outbox is
-//! outbox/<lane>/<first sequence>/     a store: one small sled database, written once, removed whole
-//! outbox/<lane>/next/                 the store after the one being filled
-//! outbox/<lane>/mark                  last acknowledged and confirmed sequence
-//! outbox/<lane>/reserve, ledger       sequences never to use again; sequences lost, and why
-//! outbox/dead_letters/                events that Pulsar refuses for themselves
-//! outbox/wear                         what the last run has written to the disk
-//! outbox/imported_names               names of events that came from other gateways; imported: an earlier version's
+//! outbox/identity, identity.copy      incarnation and format of this outbox
+//! outbox/<lane>/<first sequence>/     a segment: one small sled database, written once, removed whole
+//! outbox/<lane>/next/                 the segment prepared to follow the active one
+//! outbox/<lane>/mark                  checkpoint: last acknowledged and confirmed sequence number
+//! outbox/<lane>/reserve, ledger       sequence numbers never to reuse; the loss log
+//! outbox/dead_letters/                events that Pulsar rejects permanently
+//! outbox/wear                         bytes written to disk by the last run
+//! outbox/imported_events              hashes of imported events (earlier releases: imported_names, imported)
 //! ```
-//! An event goes `Writer` → [`commit`] (one thread per lane, one flush per group) → [`store`] → [`segment`] (sled),
-//! and comes back through [`reader`] → [`scan`], which reads the stores' files without sled. [`codec`] compresses and encrypts on
-//! the way in, where it is asked to, and undoes it on the way out. [`survey`] and
-//! [`recovery`] take stock at a start, [`keeper`] tidies. When the budget is used up, [`relief`] gives up what [`evict`] chooses;
-//! [`ledger`] counts it. [`holders`] knows who takes the space. [pure]: [`block`], [`cursor`], [`evict`], [`ledger`], [`window`].
+//! An event is written through `OutboxWriter` → [`commit`] (one thread per lane, one flush per group) → [`segment_writer`] →
+//! [`segment`] (sled). It is read back through [`reader`] → [`block_index`], which reads segment files without sled.
+//! [`codec`] optionally compresses and encrypts.
+//!
+//! At startup, [`lane_scan`] and [`recovery`] rebuild each lane. [`maintenance`] runs in the background. When the disk
+//! budget is exhausted, [`eviction`] removes the events that [`eviction_policy`] chooses, and [`loss_log`] records
+//! them. [`usage`] tracks disk usage per sender and device. [pure]: [`block`], [`cursor`], [`eviction_policy`],
+//! [`loss_log`], [`dedup_window`].
 
 mod again;
 mod aside;
@@ -94,138 +97,125 @@ pub use wear::Wear;
 pub use window::Recalled;
 pub use writer::{Batch, Receipt, Writer};
 
-/// Position of an event in its lane: 1, 2, 3 … without gaps.
+/// Sequence number of an event in its lane: 1, 2, 3 and so on, without gaps.
 pub type Seq = u64;
 
-/// Directory of the outbox in the data directory.
+/// Name of the outbox's directory within the data directory.
 const DIR: &str = "outbox";
 
-/// Sizes a store can have. 8 MB is small enough to be given back soon and read in a moment; below 1 MB the
-/// making of stores would dominate. A small budget has room for eight per lane.
+/// Minimum and maximum segment size in bytes. 8 MB can be freed soon and read quickly; below 1 MB, creating segments
+/// would dominate. A small budget is split into eight segments per lane.
 const STORE_BYTES: (u64, u64) = (1 << 20, 8 << 20);
 const STORES_PER_LANE: u64 = 8;
 
-/// Most lanes open at once: each has a thread. A configuration may have fewer.
+/// Maximum number of open lanes, each of which has a thread. The configuration's own limit may be lower.
 const OPEN_MAX: usize = 64;
 
-/// Closing waits so long for the disk at most.
+/// Maximum time to wait for the disk when closing the outbox.
 const CLOSE_MAX: Duration = Duration::from_secs(10);
 
-/// Proof that events are on disk. Only the outbox makes it; only it may be answered to a device.
+/// Proof that a batch of events is on disk. Only the outbox creates it, and a device may be acknowledged only with one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Durable {
-    /// Events that are on disk now because of this append or an earlier one with the same ids: all of the append.
+    /// Number of events in the append, including duplicates. All of them are on disk.
     pub accepted: u64,
-    /// Of these, how many were there already: brought by an earlier append, or earlier in this one.
+    /// Number of duplicates: events already stored by an earlier append, or earlier in this one.
     pub repeated: u64,
-    /// Sequence of the first new event; if all are repeated, the lowest they were stored under.
+    /// Sequence number of the first new event. If all are duplicates, the lowest of their original numbers.
     pub first: Seq,
-    /// Sequence of the last new event; if all are repeated, the highest they were stored under.
+    /// Sequence number of the last new event. If all are duplicates, the highest of their original numbers.
     pub last: Seq,
 }
 
-/// Why events were not taken. Nothing of the batch is kept.
+/// The reason why a batch was not appended. No event of the batch is stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
-    /// The budget or the disk is full.
+    /// The disk budget, the lane's limit or the file system is full.
     #[error("lane {lane} is full: {reason}")]
     Full {
-        /// The lane's name.
         lane: String,
-        /// What is full, and what would help.
+        /// The limit that was reached, and the remedy.
         reason: String,
     },
-    /// The sender holds so much of the disk that the rest is left to others.
-    #[error("lane {lane}: {reason}")]
+    /// The sender has exceeded its fair share of the disk. The rest is reserved for other senders.
+    #[error("lane {lane} rejected the events: {reason}")]
     OverShare {
-        /// The lane's name.
         lane: String,
-        /// Who holds how much, and what would help.
+        /// The sender's usage, and the remedy.
         reason: String,
     },
-    /// The queue before the disk is full: the sender should come back in a moment.
+    /// The commit queue is full. The sender should retry shortly.
     #[error("lane {lane} has too many events waiting for the disk")]
     Busy {
-        /// The lane's name.
         lane: String,
     },
-    /// An event is larger than the outbox takes.
-    #[error("event {index} has {bytes} bytes as stored; at most {max} are taken")]
+    #[error("event {index} has {bytes} bytes when stored, the limit is {max}")]
     TooLarge {
-        /// Which of the batch, from 0.
+        /// Zero-based index of the event in the batch.
         index: usize,
-        /// Its size.
         bytes: usize,
-        /// The limit.
         max: u64,
     },
-    /// The disk refused; the lane tries to recover by itself.
+    /// A write or sync failed. The lane tries to recover automatically.
     #[error("lane {lane}: the disk failed: {reason}")]
     Disk {
-        /// The lane's name.
         lane: String,
-        /// The system's words.
         reason: String,
     },
-    /// The outbox is closing.
     #[error("the gateway is shutting down")]
     Closed,
 }
 
-/// Why the outbox could not be opened; a sentence that names the path, the reason and the way out.
+/// A failure to open the outbox. The message names the path, the cause and the remedy.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct OpenError(pub String);
 
-/// Why events could not be read back.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("lane {lane}: cannot read back stored events: {reason}")]
 pub struct ReadError {
-    /// The lane's name.
     pub lane: String,
-    /// What happened.
     pub reason: String,
 }
 
-/// An event as stored.
+/// An event read back from the outbox, with its sequence number.
 #[derive(Clone, Debug)]
 pub struct Stored {
-    /// Its sequence in the lane.
     pub seq: Seq,
-    /// When it was accepted, in ms since 1970, by this machine's clock.
+    /// When the event was accepted, in Unix milliseconds by this machine's clock.
     pub accepted_ms: i64,
-    /// Its record; checksum verified. See [`record::decode`].
+    /// The encoded event, with a verified checksum. See [`record::decode`].
     pub record: Bytes,
 }
 
-/// A lane in numbers.
+/// A snapshot of a lane's positions, backlog and disk usage.
 #[derive(Clone, Debug, Default)]
 pub struct LaneStatus {
-    /// Its name.
     pub lane: String,
-    /// Last sequence on disk; 0: none yet.
+    /// Sequence number of the last event on disk, or 0 if there is none yet.
     pub last: Seq,
-    /// Everything up to here is confirmed by Pulsar.
+    /// Sequence number up to which Pulsar has confirmed all events.
     pub confirmed: Seq,
-    /// Events on disk and not confirmed.
+    /// Number of events on disk that Pulsar has not confirmed yet.
     pub backlog_events: u64,
-    /// Their bytes.
+    /// Size of the unconfirmed events, in bytes.
     pub backlog_bytes: u64,
-    /// When the oldest of them was accepted, ms since 1970.
+    /// When the oldest unconfirmed event was accepted, in Unix milliseconds.
     pub oldest_ms: Option<i64>,
-    /// Bytes this lane takes on disk.
+    /// Disk space used by the lane's segments, in bytes.
     pub disk_bytes: u64,
-    /// Its events among the dead letters.
+    /// Number of dead letters from this lane.
     pub dead_letters: u64,
-    /// The devices that take most of its disk space, with their bytes.
+    /// The devices that use the most disk space in this lane, with their bytes.
     pub largest_devices: Vec<(Box<str>, u64)>,
-    /// Why it takes no events now, if it does not.
+    /// The reason why the lane currently rejects events, if it does.
     pub refusing: Option<String>,
-    /// Events that were acknowledged and will never be delivered, by reason.
+    /// Number of acknowledged events that will never be delivered, by reason.
     pub lost: Vec<(Reason, u64)>,
 }
 
-/// All lanes of this gateway. Cheap to clone; the last one dropped ends it as a crash would, but in order.
+/// A handle to the gateway's outbox and all its lanes. Cheap to clone. Dropping the last handle stops the threads and
+/// closes the files.
 #[derive(Clone)]
 pub struct Outbox(Arc<Inner>);
 
@@ -238,10 +228,10 @@ struct Inner {
     lock: DirLock,
 }
 
-/// Open lanes: those of the configuration in its order, then others that still have events to deliver.
+/// The open lanes: configured ones in configuration order, then removed ones that still have a backlog.
 type Lanes = Arc<RwLock<Vec<Arc<Lane>>>>;
 
-/// What a lane is opened on.
+/// The settings and services that all lanes of an outbox share.
 struct Ground {
     dir: PathBuf,
     identity: Identity,
@@ -262,13 +252,13 @@ struct Ground {
 }
 
 impl Outbox {
-    /// Opens or makes the outbox below `config.node.data_dir`.
+    /// Opens or creates the outbox under `config.node.data_dir`.
     pub fn open(config: &EdgeConfig, clock: &Clock, metrics: &Metrics) -> Result<Self, OpenError> {
         let data = &config.node.data_dir;
         let dir = data.join(DIR);
         let durable = config.outbox.durability == Durability::Disk;
         let made = files::create_data_dir(data).and_then(|()| files::create_dir_durable(&dir));
-        made.map_err(|e| no_place("make", &dir, &e))?;
+        made.map_err(|e| no_place("create", &dir, &e))?;
         let lock = lock(data)?;
         let barrier = if durable { sync_barrier::Say::strict() } else { sync_barrier::Say::lax() };
         let proven = Arc::new(AtomicBool::new(!durable || prove(&dir)?));
@@ -277,7 +267,7 @@ impl Outbox {
         let mut identity = Identity::open(&dir)?;
         inspect::settle_format(&dir, &mut identity, &codec, &letters)?;
         let meters = Meters::new(metrics);
-        let dead = DeadLetters::new(letters, config.outbox.dead_letters, meters.dead_letters_dropped.clone());
+        let dead = DeadLetters::new(letters, config.outbox.max_dead_letter_bytes, meters.dead_letters_dropped.clone());
         let lanes = Lanes::default();
         let ground = Ground {
             identity,
@@ -304,7 +294,7 @@ impl Outbox {
         ground.budget.add(notes::OUTBOX_BYTES + notes::LANE_BYTES * closed as u64);
         let opened: Vec<_> = names.iter().map(|name| ground.open(name, names.len())).collect::<Result<_, _>>()?;
         if durable {
-            // A process that was killed may have made them and not synced their names.
+            // A killed process may have created these directories without syncing their entries.
             for place in [&ground.dir, data] {
                 files::sync_dir(place).map_err(|e| no_place("sync", place, &e))?;
             }
@@ -313,7 +303,7 @@ impl Outbox {
         let last = opened.iter_mut().flat_map(|opened| std::mem::take(&mut opened.last));
         let recalled = Mutex::new(Recalled::new(ground.fingerprints.clone(), last));
         let outbox = Inner { ground, lanes, threads: Mutex::default(), recalled, barrier, lock };
-        // Before the keeper looks around for the first time.
+        // Set the retention before the first maintenance pass can remove confirmed segments.
         opened.iter().for_each(|opened| opened.lane.book().again.keep(config.uplink.repeats()));
         let started = opened.into_iter().try_for_each(|lane| outbox.start(lane)).and_then(|()| outbox.keep());
         started.map_err(|e| no_threads(&e))?;
@@ -322,22 +312,22 @@ impl Outbox {
         Ok(outbox)
     }
 
-    /// Opens the lane `name` beside the others, or does nothing if it is open. Reads and writes the disk: not for async code.
+    /// Opens the lane `name`, unless it is already open. Performs blocking I/O.
     pub fn add(&self, name: &str) -> Result<(), OpenError> {
         let inner = &*self.0;
-        // Held throughout: two callers must not open the same directory.
+        // Hold the lock throughout, so that two callers cannot open the same directory.
         let mut threads = inner.threads();
         let open = inner.lanes();
         if open.iter().any(|l| l.name == name) {
             return Ok(());
         }
         if threads.is_empty() {
-            return Err(OpenError(format!("lane {name}: the gateway is shutting down")));
+            return Err(OpenError(format!("cannot open lane {name}: the gateway is shutting down")));
         }
         if open.len() >= OPEN_MAX {
             return Err(OpenError(format!(
-                "lane {name}: {OPEN_MAX} lanes are open already, those that were taken out of the configuration included; \
-                 restart the gateway once these are drained"
+                "cannot open lane {name}: {OPEN_MAX} lanes are open already, including those removed from the \
+                 configuration; restart the gateway once the removed lanes are drained"
             )));
         }
         let opened = inner.ground.open(name, open.len() + 1)?;
@@ -347,15 +337,16 @@ impl Outbox {
         inner.begin(opened, &mut threads).map_err(|e| no_threads(&e))
     }
 
-    /// From here on `outbox.max_bytes`. Lanes that are open keep the size of their stores until the next start.
+    /// Applies a new `outbox.max_bytes`. Open lanes keep their segment size until the next start.
     pub fn set_budget(&self, max_bytes: u64) {
         self.0.ground.budget.set(max_bytes);
     }
 
-    /// What each lane gives up when there is no room, from here on. Lanes that are not among `lanes` give up nothing.
+    /// Sets the eviction policy of each open lane. Lanes that are not in `lanes` never evict.
     pub fn set_policies(&self, lanes: &[edge::Lane]) {
         let lanes_open = self.0.lanes();
-        // The keeper makes each lane's next store without asking for room. An empty one takes little more than its overhead.
+        // Maintenance prepares each lane's next segment without a reservation. An empty segment takes little more than
+        // its overhead.
         let next_stores = lanes_open.len() as u64 * 2 * segment::OVERHEAD_BYTES;
         let mut rest = 0;
         for lane in lanes_open {
@@ -363,7 +354,7 @@ impl Outbox {
             let store = lane.settings.store_bytes_max;
             rest = rest.max(match policy.on_full {
                 OnFull::Refuse => 0,
-                // For the smaller store that takes an old one's place: see `Lane::thin_store`.
+                // Headroom for the smaller segment that replaces an old one: see `OutboxLane::thin_segment`.
                 OnFull::DropOldest => store / 2 + next_stores,
                 OnFull::Thin => store,
             });
@@ -372,7 +363,8 @@ impl Outbox {
         self.0.ground.budget.leave(rest);
     }
 
-    /// What a lane has lost, in at most `most` ranges or a few more: neighbours of one reason become one.
+    /// Returns a lane's losses, merged into about `most` ranges. Only ranges with the same reason are merged, so there
+    /// may be a few more.
     pub fn losses(&self, lane: &str, most: usize) -> Vec<Loss> {
         let ledger = self.0.lane(lane).map(|lane| lane.book().ledger.clone());
         let mut ledger = ledger.unwrap_or_default();
@@ -380,54 +372,56 @@ impl Outbox {
         ledger.losses().to_vec()
     }
 
-    /// Random name of this outbox's life: a replaced disk gets a new one. 16 hexadecimal characters.
+    /// Returns the outbox's random ID, as 16 hexadecimal characters. A replaced disk gets a new one.
     pub fn incarnation(&self) -> &str {
         &self.0.ground.identity.incarnation
     }
 
-    /// The names of what was stored last before this start, ten minutes of it or `outbox.dedup_window`, as far as the window's
-    /// limits go: also if the gateway stood still for longer, when the window knows them no more. Only the first call gets them.
+    /// Takes the IDs of the events stored last before this start. Only the first call returns any.
+    ///
+    /// They cover ten minutes or `outbox.dedup_window`, within the window's size limits. They are available even after
+    /// a downtime longer than the deduplication window.
     pub fn recalled(&self) -> Recalled {
         std::mem::take(&mut *self.0.recalled.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The way in for one lane; `None`: there is no such lane.
+    /// Returns a writer for `lane`, or `None` if the lane is not open.
     pub fn writer(&self, lane: &str) -> Option<Writer> {
         Some(Writer::new(self.0.lane(lane)?, self.0.ground.fingerprints.clone()))
     }
 
-    /// The way out for one lane; there should be one reader per lane.
+    /// Returns a reader for `lane`, or `None` if the lane is not open. Use only one reader per lane.
     pub fn reader(&self, lane: &str) -> Option<Reader> {
         self.0.lane(lane).map(Reader::new)
     }
 
-    /// The ways out of all open lanes, also of those that are in the configuration no more and have events to deliver.
+    /// Returns a reader for every open lane, including unconfigured lanes that still have a backlog.
     pub fn readers(&self) -> Vec<Reader> {
         self.0.lanes().into_iter().map(Reader::new).collect()
     }
 
-    /// All open lanes in numbers: those of the configuration in its order at the start, then others.
+    /// Returns the status of all open lanes, starting with those configured at startup, in their order.
     pub fn status(&self) -> Vec<LaneStatus> {
         self.0.lanes().iter().map(|l| l.status()).collect()
     }
 
-    /// What it has written to the disk since it was opened.
+    /// Returns how much was written to disk since the outbox was opened.
     pub fn wear(&self) -> Wear {
         self.0.ground.scale.read(&self.0.lanes())
     }
 
-    /// Commits what waits and closes the files. Appends after it get [`AppendError::Closed`].
+    /// Commits the queued appends and closes the files. Later appends fail with [`AppendError::Closed`].
     pub async fn close(&self) {
         let inner = self.0.clone();
         let ended = tokio::task::spawn_blocking(move || inner.stop());
         if tokio::time::timeout(CLOSE_MAX, ended).await.is_err() {
-            tracing::error!("the disk did not take what waits within {CLOSE_MAX:?}; leaving it");
+            tracing::error!("timed out after {CLOSE_MAX:?} while writing the outbox to disk; continuing to shut down");
         }
     }
 }
 
 impl Ground {
-    /// Opens a lane, one of `lanes` that share the budget.
+    /// Opens the lane `name`. `lanes` is the number of lanes that share the budget.
     fn open(&self, name: &str, lanes: usize) -> Result<Opened, OpenError> {
         let store_share = self.budget.max() / (STORES_PER_LANE * lanes.max(1) as u64);
         let settings = Settings {
@@ -465,7 +459,7 @@ impl Inner {
         self.begin(opened, &mut self.threads())
     }
 
-    /// A lane takes events from here on.
+    /// Starts the lane's committer thread and adds the lane to the open lanes.
     fn begin(&self, opened: Opened, threads: &mut Vec<JoinHandle<()>>) -> std::io::Result<()> {
         let Opened { lane, window, .. } = opened;
         let committer = lane.clone();
@@ -481,9 +475,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Ends the threads; the second call finds nothing to do.
+    /// Stops the threads and writes the final checkpoints. Safe to call more than once.
     fn stop(&self) {
-        let mut threads = self.threads(); // first: no lane is added from here on
+        let mut threads = self.threads(); // locked first, so that no lane can be added
         self.lanes().iter().for_each(|l| l.queue.close());
         self.ground.keeper.stop();
         for thread in threads.drain(..) {
@@ -496,7 +490,7 @@ impl Inner {
             lane.discard_spare();
             lane.drop_retired();
             if let Err(e) = lane.sync_mark(true) {
-                tracing::warn!(lane = lane.name, error = %e, "cannot write the lane's mark");
+                tracing::warn!(lane = lane.name, error = %e, "cannot write the lane's checkpoint");
             }
             lane.meter.show(&lane.status(), lane.clock.unix_ms());
         }
@@ -511,44 +505,45 @@ impl Drop for Inner {
     }
 }
 
-/// Proves in `dir` that what is written through sled reaches the disk before it counts as written. What it makes there is gone
-/// in the end.
+/// Verifies that sled's flushes in `dir` go through the sync barrier and thus reach the disk. Removes its test files
+/// afterward.
 pub fn prove_barrier(dir: &Path) -> std::io::Result<()> {
     let _strict = sync_barrier::Say::strict();
     segment::prove_barrier(dir)
 }
 
-/// `false`: the disk is too full to tell. What it holds can be delivered nevertheless, which makes room.
+/// Verifies the sync barrier. Returns `false` if the disk is too full for the test; the outbox then opens anyway,
+/// because delivery frees space.
 fn prove(dir: &Path) -> Result<bool, OpenError> {
     match segment::prove_barrier(dir) {
         Ok(()) => Ok(true),
         Err(e) if is_full(&e) => {
-            tracing::error!(reason = %e, "the disk is full: stored events are delivered, and new ones refused");
+            tracing::error!(reason = %e, "the disk is full; stored events are still delivered, but new ones are rejected");
             Ok(false)
         }
         Err(e) => Err(OpenError(e.to_string())),
     }
 }
 
-/// There is no space, by the disk's or a quota's word.
+/// Returns whether `error` reports a full disk or an exceeded disk quota.
 fn is_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
 fn no_threads(error: &std::io::Error) -> OpenError {
-    OpenError(format!("cannot start the outbox's threads: {error}; the system's limit of threads or memory is reached"))
+    OpenError(format!("cannot start the outbox's threads: {error}; check the system's thread and memory limits"))
 }
 
 fn no_place(what: &str, dir: &Path, error: &std::io::Error) -> OpenError {
-    let way_out = "node.data_dir must name a directory on a writable disk in which this user may write";
+    let way_out = "set node.data_dir to a directory on a writable disk that this user can write to";
     OpenError(format!("cannot {what} {}: {error}; {way_out}", dir.display()))
 }
 
-/// Takes the right to be the only process in `data`.
+/// Locks the data directory against other processes.
 fn lock(data: &Path) -> Result<DirLock, OpenError> {
     DirLock::claim(data).map_err(|e| no_place("lock", data, &e))?.ok_or_else(|| {
         OpenError(format!(
-            "{} is in use by another running process; stop it, or give this one its own node.data_dir",
+            "{} is in use by another running process; stop that process, or use a different node.data_dir",
             data.display()
         ))
     })

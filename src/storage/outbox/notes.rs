@@ -1,5 +1,5 @@
-//! The small files beside the stores: who this outbox is, how far sequences are reserved, what a sealed store
-//! holds, and what was lost. Each is checked by a checksum when read; see [`super::mark`] for the one that changes often.
+//! Reads and writes the outbox's metadata files: identity, reserved sequence numbers, segment summaries and loss log.
+//! All are checksummed. See [`super::checkpoint`] for the file that changes with every commit.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -17,40 +17,44 @@ use tidegate_common::sys::{files, random};
 
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
 
-/// First line of an identity from format 2 on. A program that knows format 1 alone takes such a file for a damaged one and does
-/// not start, where it would otherwise take the blocks for damaged and go on without them.
+/// Prefix of the identity file's first line since format 2. A release that knows only format 1 sees a damaged file and
+/// refuses to start. Without this line it would treat the blocks as damaged and drop them.
 const FORMAT_LINE: &str = "tidegate outbox, format ";
 
-/// Of what this program can read. Version 2 of the format has blocks that are compressed or encrypted, and begins with the first
-/// start that is to write some: until then an earlier program can have the outbox back.
+/// The newest outbox format that this release can read.
+///
+/// Format 2 adds compressed and encrypted blocks. An outbox is upgraded at the first start with one of these enabled,
+/// so a downgrade stays possible until then.
 pub const FORMAT: u32 = 2;
 
 const RESERVE: &str = "reserve";
 const SEAL: [&str; 2] = ["seal", "seal.copy"];
 const LEDGER: &str = "ledger";
 
-/// Disk space of the outbox's own files: its directory and that of the dead letters, two copies of the identity, the numbers of the last run,
-/// and the new copy while one of them is replaced. A page each.
+/// Disk space budgeted for the outbox's metadata. It is one page each for its directory, the dead letter directory, two
+/// identity files, the wear file, and a temporary copy while a file is replaced.
 pub const OUTBOX_BYTES: u64 = 6 * PAGE_BYTES;
 
-/// Disk space of a lane's own files, in pages: its directory (1), `mark` (2), `reserve` (1), the ledger (6, see [`super::lane`]), and the new
-/// copy while one of the last two is replaced (2).
+/// Disk space budgeted for a lane's metadata. In pages: its directory (1), `mark` (2), `reserve` (1), the loss log (6,
+/// see [`super::lane`]), and a temporary copy while one of the last two is replaced (2).
 pub const LANE_BYTES: u64 = 12 * PAGE_BYTES;
 
-/// The last field of a ledger's line: the checksum of what stands before it. Earlier versions pass over it and write none.
+/// Start of the last field in a loss log line, the checksum of the text before it. Earlier releases ignore the field
+/// and do not write it.
 const CRC: &str = ",\"crc\":";
 
-/// Who this outbox is. Lost with the disk, on purpose: a new disk must not inherit old sequences.
+/// The identity of an outbox. It is deliberately lost with the disk, so that a new disk does not inherit old sequence
+/// numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Random name of this outbox's life.
+    /// Random ID of this outbox, new for every replaced disk.
     pub incarnation: String,
-    /// Random number that marks its blocks; it never leaves the disk.
+    /// Secret random number from which each lane's block tag is derived. It never leaves the disk.
     tag: String,
-    /// Keys that may have encrypted some of it.
+    /// IDs of the keys that stored events may be encrypted with.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<KeyId>,
-    /// The format that a program must know to read it.
+    /// The format version that a release must support to read this outbox.
     #[serde(skip, default = "first_format")]
     pub format: u32,
 }
@@ -60,7 +64,7 @@ fn first_format() -> u32 {
 }
 
 impl Identity {
-    /// Reads the identity of the outbox in `dir`; `None`: there is none yet.
+    /// Reads the identity of the outbox in `dir`. Returns `None` if there is no outbox yet.
     pub fn read(dir: &Path) -> Result<Option<Self>, OpenError> {
         let (mut there, mut later) = (false, None);
         for name in IDENTITY {
@@ -70,12 +74,12 @@ impl Identity {
                     match Self::parse(&bytes) {
                         Ok(Some(identity)) => return Ok(Some(identity)),
                         Ok(None) => {}
-                        // Unless the other copy knows better: a flipped bit is enough for this.
+                        // Try the other copy first, because a flipped bit can look like a newer format.
                         Err(format) => later = Some(format),
                     }
                 }
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                // A bad block: the other copy is put into its place.
+                // A bad block: the file will be restored from the other copy.
                 Err(e) if is_damage(&e) => there = true,
                 Err(e) => return Err(OpenError(format!("cannot read {}: {e}", dir.join(name).display()))),
             }
@@ -87,13 +91,13 @@ impl Identity {
             return Ok(None);
         }
         Err(OpenError(format!(
-            "{}: the files {IDENTITY:?}, which name this outbox, are damaged or missing, so its events cannot be read; \
-             restore one of them from a backup, or move the directory away to start with an empty outbox",
+            "the outbox in {} cannot be read because its identity files {IDENTITY:?} are damaged or missing; restore \
+             one of them from a backup, or move the directory away to start with an empty outbox",
             dir.display()
         )))
     }
 
-    /// `None`: it is damaged. An error is a later format.
+    /// Parses an identity file. Returns `None` if it is damaged, and the format version as an error if it is too new.
     fn parse(bytes: &[u8]) -> Result<Option<Self>, u32> {
         let Some(rest) = bytes.strip_prefix(FORMAT_LINE.as_bytes()) else { return Ok(unframe(bytes)) };
         let text = String::from_utf8_lossy(rest);
@@ -105,7 +109,7 @@ impl Identity {
         }
     }
 
-    /// Reads the identity, or makes one. Both copies are there afterwards.
+    /// Reads or creates the identity, and ensures that both copies exist.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let new =
             || Self { incarnation: random::hex16(), tag: random::hex16(), keys: Vec::new(), format: first_format() };
@@ -114,7 +118,7 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Puts it into both copies.
+    /// Writes the identity to each of its two files that is not up to date.
     pub fn keep(&self, dir: &Path) -> Result<(), OpenError> {
         let mut bytes = frame(self);
         if self.format > 1 {
@@ -129,18 +133,18 @@ impl Identity {
         Ok(())
     }
 
-    /// The tag of a lane's blocks.
+    /// Returns the tag that marks the blocks of `lane`.
     pub fn tag(&self, lane: &str) -> u64 {
         let own = u64::from_str_radix(&self.tag, 16).unwrap_or_default();
-        // FNV-1a, so that a lane's directory that is put in another's place is noticed.
+        // Mix in the lane name (FNV-1a) to detect a lane directory that was copied over another.
         lane.bytes().fold(own ^ 0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
     }
 }
 
 fn too_new(dir: &Path, format: u32) -> OpenError {
     OpenError(format!(
-        "{} was written by a later version of Tidegate (format {format}; this one reads up to {FORMAT}): install that version again, or \
-         carry its events over with that version's `tidegate outbox export`",
+        "{} was written by a later version of Tidegate (format {format}, but this version reads up to {FORMAT}); \
+         reinstall that version, or move the events with its `tidegate outbox export`",
         dir.display()
     ))
 }
@@ -154,57 +158,59 @@ fn has_stores(dir: &Path) -> bool {
         .any(|store| super::segment::parse_dir_name(&store.file_name().to_string_lossy()).is_some())
 }
 
-/// Sequences up to here may be in use: written and synced before the first of them is.
+/// Reads the highest sequence number that may be in use. Numbers are reserved durably before they are assigned.
 pub fn read_reserve(lane_dir: &Path) -> Option<Seq> {
     unframe(&fs::read(lane_dir.join(RESERVE)).ok()?)
 }
 
-/// See [`read_reserve`].
+/// Durably reserves all sequence numbers up to `through`.
 pub fn write_reserve(lane_dir: &Path, through: Seq) -> io::Result<()> {
     files::replace(&lane_dir.join(RESERVE), &frame(&through))
 }
 
-/// What a store holds, written when nothing more will come; saves reading it again. Not synced.
+/// A summary of a segment's contents, written when it is full so that startup does not have to scan it. Synced only for
+/// thinned segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seal {
-    /// Its last sequence.
+    /// Sequence number of the segment's last event.
     pub last: Seq,
-    /// Bytes of its events.
+    /// Total size of the segment's events, in bytes.
     pub payload: u64,
-    /// When its first event was accepted, ms since 1970.
+    /// When the segment's first event was accepted, in Unix milliseconds.
     pub oldest_ms: i64,
-    /// When its last event was accepted.
+    /// When the segment's last event was accepted, in Unix milliseconds.
     pub newest_ms: i64,
-    /// It has events whose sender named them: they are needed to answer repetitions.
+    /// Whether the segment has events with sender-assigned IDs, which deduplication needs.
     pub named: bool,
-    /// Sequences between its first and its last that are not in it, because it was thinned out.
+    /// Number of events in the segment's range that thinning removed.
     #[serde(default)]
     pub absent: u64,
-    /// How often that was done.
+    /// Number of times that the segment was thinned.
     #[serde(default)]
     pub halvings: u8,
-    /// Who takes its disk space. Empty in memory: see `Store::held`.
+    /// Disk usage per sender and device. Empty in memory, where `SegmentInfo::usage` holds it.
     #[serde(default, skip_serializing_if = "Holdings::is_empty")]
     pub holdings: Holdings,
 }
 
 impl Seal {
-    /// Reads the seal of the store at `dir`.
+    /// Reads the summary of the segment at `dir`. Returns `None` if it is missing or damaged.
     pub fn read(dir: &Path) -> Option<Self> {
         SEAL.into_iter().find_map(|name| unframe(&fs::read(dir.join(name)).ok()?))
     }
 
-    /// Bytes of its events after `confirmed`, in proportion to their number; `first` is the store's name.
+    /// Estimates the bytes of the events after `confirmed`. `first` is the segment's first sequence number.
     pub fn payload_after(&self, first: Seq, confirmed: Seq) -> u64 {
         self.share_after(first, confirmed, self.payload)
     }
 
-    /// Sequences after `confirmed` that were thinned out, in proportion.
+    /// Estimates how many events after `confirmed` were removed by thinning.
     pub fn absent_after(&self, first: Seq, confirmed: Seq) -> u64 {
         self.share_after(first, confirmed, self.absent)
     }
 
-    /// When event `seq` was accepted, as if events had come evenly; `first` is the store's name.
+    /// Estimates when event `seq` was accepted, by linear interpolation. `first` is the segment's first sequence
+    /// number.
     pub fn accepted_ms(&self, first: Seq, seq: Seq) -> i64 {
         let (events, before) = ((self.last + 1).saturating_sub(first).max(1), seq.saturating_sub(first));
         let took = self.newest_ms.saturating_sub(self.oldest_ms).max(0);
@@ -219,12 +225,13 @@ impl Seal {
         u64::try_from(share).unwrap_or(u64::MAX)
     }
 
-    /// Seals the store at `dir`. The names of its holders are left out where events are encrypted.
+    /// Writes the summary into the segment at `dir`. Omits sender and device names if events are encrypted.
     pub fn write(&self, dir: &Path, is_encrypted: bool) -> io::Result<()> {
         if is_encrypted && !self.holdings.is_empty() {
             return Self { holdings: Holdings::default(), ..self.clone() }.write(dir, is_encrypted);
         }
-        // Of a store without gaps it can be made again; of another one nobody else knows that they are no damage.
+        // A summary without gaps can be rebuilt. A thinned segment's summary is the only proof that its gaps are not
+        // damage.
         if self.absent == 0 {
             return fs::write(dir.join(SEAL[0]), frame(self));
         }
@@ -232,8 +239,10 @@ impl Seal {
     }
 }
 
-/// All losses of a lane, and lines of its ledger's file that are damaged. So is one without a checksum that goes beyond `last`,
-/// the lane's last sequence: it would hide events that are yet to come.
+/// Reads a lane's loss log, and returns it together with its damaged lines.
+///
+/// A line without a checksum counts as damaged if it extends beyond `last`, the lane's last sequence number, because it
+/// would hide future events.
 pub fn read_ledger(lane_dir: &Path, last: Seq) -> (Ledger, Vec<String>) {
     let text = fs::read(lane_dir.join(LEDGER)).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
@@ -247,14 +256,14 @@ pub fn read_ledger(lane_dir: &Path, last: Seq) -> (Ledger, Vec<String>) {
     (ledger, damaged)
 }
 
-/// The last loss in the ledger's file; `None` also if its last line cannot be read.
+/// Returns the last loss in the loss log file, or `None` if there is none or its line is damaged.
 pub fn last_loss(lane_dir: &Path) -> Option<Loss> {
     let text = fs::read(lane_dir.join(LEDGER)).ok()?;
     let last = text.split(|byte| *byte == b'\n').rfind(|line| !line.is_empty())?;
     Some(read_line(std::str::from_utf8(last).ok()?)?.0)
 }
 
-/// The loss in a line of the ledger's file, and whether a checksum proves it. `None`: it is damaged.
+/// Parses a loss log line, and also returns whether it has a checksum. Returns `None` if the line is damaged.
 fn read_line(line: &str) -> Option<(Loss, bool)> {
     let proof = line.rsplit_once(CRC);
     if let Some((content, crc)) = proof
@@ -265,7 +274,7 @@ fn read_line(line: &str) -> Option<(Loss, bool)> {
     Some((serde_json::from_str(line).ok()?, proof.is_some()))
 }
 
-/// Adds a loss to the ledger's file, on disk when this returns.
+/// Appends a loss to the loss log file and syncs it.
 pub fn add_loss(lane_dir: &Path, loss: &Loss) -> io::Result<()> {
     let path = lane_dir.join(LEDGER);
     let is_new = !path.exists();
@@ -274,40 +283,40 @@ pub fn add_loss(lane_dir: &Path, loss: &Loss) -> io::Result<()> {
     let added = file.write_all(&line(loss)).and_then(|()| file.sync_data());
     let added = added.and_then(|()| if is_new { files::sync_dir(lane_dir) } else { Ok(()) });
     if added.is_err() {
-        // Nobody gives these events up now: the next start must not read that somebody did.
+        // Undo the append: the events stay in the lane, so the next start must not treat them as discarded.
         let _ = file.set_len(before);
     }
     added
 }
 
-/// Writes the ledger's file anew, as short as it can be, unless that is what it is.
+/// Rewrites the loss log file with one line per entry, unless it already has that content.
 pub fn write_ledger(lane_dir: &Path, ledger: &Ledger) -> io::Result<()> {
     let (path, bytes) = (lane_dir.join(LEDGER), ledger.losses().iter().flat_map(line).collect::<Vec<u8>>());
     if fs::read(&path).unwrap_or_default() == bytes { Ok(()) } else { files::replace(&path, &bytes) }
 }
 
 fn line(loss: &Loss) -> Vec<u8> {
-    let json = serde_json::to_string(loss).unwrap_or_default(); // numbers and a word
+    let json = serde_json::to_string(loss).unwrap_or_default(); // cannot fail for numbers and a string
     let content = json.trim_end_matches('}');
-    // The first line break ends a line that a power cut has torn.
+    // The leading newline terminates a previous line that a power cut may have torn.
     format!("\n{content}{CRC}{}}}\n", crc32fast::hash(content.as_bytes())).into_bytes()
 }
 
-/// JSON, and its checksum on a second line.
+/// Encodes `content` as one line of JSON, followed by a line with its checksum.
 pub fn frame<T: Serialize>(content: &T) -> Vec<u8> {
-    // These types have nothing that JSON cannot say.
+    // Serializing these types to JSON cannot fail.
     let json = serde_json::to_string(content).unwrap_or_default();
     format!("{json}\n{:08x}\n", crc32fast::hash(json.as_bytes())).into_bytes()
 }
 
-/// The inverse of [`frame`]; `None`: it is damaged.
+/// Decodes the output of [`frame`]. Returns `None` if it is damaged.
 pub fn unframe<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (json, crc) = text.strip_suffix('\n')?.split_once('\n')?;
     (u32::from_str_radix(crc, 16).ok()? == crc32fast::hash(json.as_bytes())).then(|| serde_json::from_str(json).ok())?
 }
 
-/// What [`frame`] made at the start of `bytes`, and where it ends.
+/// Decodes the output of [`frame`] at the start of `bytes`, and also returns its length.
 pub fn unframe_start<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<(T, usize)> {
     let mut ends = bytes.iter().enumerate().filter(|(_, b)| **b == b'\n').map(|(i, _)| i + 1);
     let end = ends.nth(1)?;
@@ -343,7 +352,7 @@ mod tests {
         for name in IDENTITY {
             let path = dir.path().join(name);
             fs::remove_file(&path).unwrap();
-            // Nothing is mapped at its beginning: reading that is an input/output error.
+            // Address 0 is unmapped, so reading the start of `/proc/self/mem` fails with EIO.
             std::os::unix::fs::symlink("/proc/self/mem", &path).unwrap();
             assert_eq!(fs::read(&path).unwrap_err().raw_os_error(), Some(libc::EIO));
             assert_eq!(Identity::open(dir.path()).unwrap(), made, "{name}");
@@ -364,7 +373,7 @@ mod tests {
         assert_eq!(unframe::<Identity>(&bytes), None, "damaged, for the first version");
         Identity { format: FORMAT + 1, ..raised }.keep(dir.path()).unwrap();
         let refused = Identity::open(dir.path()).unwrap_err();
-        assert!(refused.0.contains("format 3; this one reads up to 2"), "{refused}");
+        assert!(refused.0.contains("format 3, but this version reads up to 2"), "{refused}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The way out: events in order, from memory while the reader keeps up, else from the stores' files.
+//! Reads a lane's events in order: from memory while the reader keeps up, otherwise from the segment files.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,17 +10,17 @@ use super::ledger::{Loss, Reason};
 use super::scan::{self, Index};
 use super::{ReadError, Seq, Stored};
 
-/// Bytes read from a store at once at least, handed out over several calls.
+/// Minimum bytes read from a segment at a time. The excess is buffered for later calls.
 const AHEAD_BYTES: usize = 256 * 1024;
 
-/// The way out for one lane.
+/// Reads and confirms the events of one lane.
 pub struct Reader {
     pub(super) lane: Arc<Lane>,
-    /// Where the blocks of the store that is read lie, up to a sequence. Only a cache: made again when lost.
+    /// Cached block index of the segment being read. Rebuilt on demand.
     pub(super) index: Option<Known>,
-    /// Events read and not asked for yet …
+    /// Events that were read ahead and not yet returned.
     ahead: VecDeque<Stored>,
-    /// … which are all that there is from this sequence on.
+    /// The sequence number from which on `ahead` is complete.
     next: Seq,
 }
 
@@ -29,7 +29,7 @@ pub(super) struct Known {
     store: Seq,
     pub(super) through: Seq,
     pub(super) index: Index,
-    /// How often the store had been thinned out: each time another file takes the place of its own.
+    /// The segment's thin count when it was indexed. Each thinning replaces the file and invalidates the index.
     halvings: u8,
 }
 
@@ -38,23 +38,23 @@ impl Reader {
         Self { lane, index: None, ahead: VecDeque::new(), next: 0 }
     }
 
-    /// Another one of the same lane, to confirm with while this one reads.
+    /// Returns a second handle on the same lane, for confirming events while this one reads.
     pub fn beside(&self) -> Self {
         Self::new(self.lane.clone())
     }
 
-    /// The lane's name.
     pub fn lane(&self) -> &str {
         &self.lane.name
     }
 
-    /// The next events at or after `from` that are not confirmed, in order, about `max_bytes` of records (at least one event).
-    /// Waits until there is one. Sequences may jump over what was lost to damage or given up.
-    /// Cancel-safe: a dropped call takes nothing away.
+    /// Returns the next unconfirmed events at or after `from`, in order: at least one, and up to about `max_bytes`.
+    ///
+    /// Waits until an event is available. Sequence numbers skip damaged and discarded events. Cancel-safe: a dropped
+    /// call consumes nothing.
     pub async fn read(&mut self, from: Seq, max_bytes: usize) -> Result<Vec<Stored>, ReadError> {
         let mut from = from;
         loop {
-            // What was given up right behind the confirmed position counts as passed.
+            // Discarded events directly after the confirmed position advance it, so check again.
             from = from.max(self.begin());
             if self.ahead.front().is_some_and(|s| self.next <= from && from <= s.seq) {
                 return Ok(self.take(max_bytes));
@@ -80,8 +80,8 @@ impl Reader {
                 Place::Store(store, last) => {
                     let (events, through) = self.read_store(store, last, from, max_bytes.max(AHEAD_BYTES)).await?;
                     if events.is_empty() {
-                        // All that was left of this store is damaged, or it was removed meanwhile.
-                        // Not `last`: the store may have grown since its blocks were looked up.
+                        // The rest of this segment is damaged, or the segment was removed. Continue after `through`
+                        // rather than `last`, because the segment may have grown since it was indexed.
                         from = through + 1;
                         continue;
                     }
@@ -95,12 +95,13 @@ impl Reader {
         }
     }
 
-    /// Keeps what was read to be handed out, without what was given up. `Some`: nothing is left of it, and where to go on.
+    /// Buffers `events`, except the discarded ones. If none remain, returns the sequence number to continue from.
     fn keep(&mut self, events: Vec<Stored>) -> Option<Seq> {
         let next = events.last().map(|last| last.seq + 1);
         self.ahead = events.into();
         let book = self.lane.book();
-        // Of what is read once more, what was given up is in the ledger alone. Entries that were folded have delivered events in them as well.
+        // During a redelivery, only the loss log knows which events were discarded. Ignore merged entries, whose ranges
+        // also contain delivered events.
         let first = self.ahead.front().map_or(Seq::MAX, |first| first.seq);
         let again = first <= book.cursor.confirmed();
         let whole = book.ledger.losses().iter().filter(|loss| loss.events == loss.last - loss.first + 1);
@@ -110,7 +111,7 @@ impl Reader {
         next.filter(|_| self.ahead.is_empty())
     }
 
-    /// Events for one call: at least one, and about `max_bytes`.
+    /// Removes at least one event from the buffer, and up to about `max_bytes`.
     fn take(&mut self, max_bytes: usize) -> Vec<Stored> {
         let mut bytes = 0;
         let mut count = 0;
@@ -128,19 +129,20 @@ impl Reader {
         events
     }
 
-    /// Nothing that was handed out is on its way any more: all that is not confirmed will be read again, and may be given up.
+    /// Releases the events that were read but not confirmed. They are read again, and may be evicted meanwhile.
     pub fn rest(&mut self) {
         self.ahead.clear();
         self.lane.book().reading = 0;
     }
 
-    /// Event `seq` leaves the lane without having been delivered. When this returns without an error that is in the ledger on
-    /// disk: nobody is handed the event again, and the cloud is told. Waits for the disk: not for async code.
+    /// Discards event `seq` without delivering it. On success the loss is durable, the event is never read again, and
+    /// the loss is reported to the cloud. Performs blocking I/O.
     pub fn give_up(&self, seq: Seq, reason: Reason) -> io::Result<()> {
         self.lane.give_up(Loss::all((seq, seq), reason, self.lane.clock.unix_ms()))
     }
 
-    /// Everything up to and including `through` has arrived at Pulsar; its space may be reused. Never goes back.
+    /// Confirms that Pulsar has stored all events up to and including `through`, so their space can be freed. The
+    /// position never moves backward.
     pub fn confirm(&self, through: Seq) {
         let mut book = self.lane.book();
         let (last, before) = (book.last, book.cursor.confirmed());
@@ -152,35 +154,37 @@ impl Reader {
         book.again.arrived(through);
     }
 
-    /// From now on events stay that were confirmed so shortly before the last one, as far as there is room for them.
+    /// Retains the events confirmed within `keep` before the latest confirmation, as far as disk space allows.
     pub fn keep_confirmed(&self, keep: Duration) {
         self.lane.book().again.keep(keep);
     }
 
-    /// These are read once more, before what is not confirmed.
+    /// Rewinds the lane, so that the retained confirmed events are read again before the unconfirmed ones.
     pub fn go_back(&self) {
         let mut book = self.lane.book();
         let confirmed = book.cursor.confirmed();
         book.again.go_back(confirmed);
     }
 
-    /// First sequence to be read: of what is not confirmed, or is read once more.
+    /// Returns the first sequence number to read: the start of a running redelivery, or else the first unconfirmed
+    /// event.
     pub fn begin(&self) -> Seq {
         let book = self.lane.book();
         book.again.begin(book.cursor.confirmed() + 1)
     }
 
-    /// First sequence that is not confirmed (F of the resume rule); one past the last if all are.
+    /// Returns the first unconfirmed sequence number (F in the resume rule), or one past the last if all are confirmed.
     pub fn first_unconfirmed(&self) -> Seq {
         self.lane.book().cursor.confirmed() + 1
     }
 
-    /// Last sequence on disk; 0: none yet.
+    /// Returns the sequence number of the last event on disk, or 0 if there is none yet.
     pub fn last_durable(&self) -> Seq {
         self.lane.book().last
     }
 
-    /// Events of a store, and up to which sequence those that are not among them are gone.
+    /// Reads events from a segment. Also returns the sequence number up to which any event that is not in the index is
+    /// lost.
     async fn read_store(
         &mut self,
         store: Seq,
@@ -203,17 +207,17 @@ impl Reader {
             };
             match read {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                    // Removed because it was drained or given up, or gone against our will.
+                    // The segment was drained or evicted. If the lane still lists it, something else deleted it.
                     let listed = lane.book().stores.iter().any(|s| s.first == store);
                     if listed {
-                        lane.lose((from.max(store), last), "the store that held them is missing");
+                        lane.lose((from.max(store), last), "the segment that held the events is missing");
                     }
                     Ok((None, Vec::new()))
                 }
                 read => read,
             }
         };
-        // Blocking, and not on a thread that has connections to serve: a slow card takes its time.
+        // Keep blocking I/O off the threads that serve connections, because an SD card can be slow.
         let done = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).and_then(|r| r);
         let (known, events) = done.map_err(|e| self.error(&e))?;
         let through = known.as_ref().map_or(last, |k| k.through);
@@ -226,7 +230,8 @@ impl Reader {
     }
 }
 
-/// Finds the blocks of a store, and reports what is missing from `from` on. `doubt`: each of them is opened.
+/// Indexes a segment and reports the events that are missing from `from` on. With `doubt`, also decodes every block to
+/// verify it.
 fn learn(lane: &Lane, store: Seq, last: Seq, from: Seq, doubt: bool) -> io::Result<Known> {
     let halvings = lane.halvings(store);
     let mut index = Index::build(&lane.store_dir(store), lane.settings.tag)?;

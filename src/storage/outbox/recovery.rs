@@ -1,4 +1,5 @@
-//! Opens a lane: takes stock, writes losses down, makes room for new events, and remembers what was seen lately.
+//! Recovers a lane at startup: scans its segments, records losses, removes leftovers and rebuilds the deduplication
+//! window.
 
 use std::fs;
 use std::io;
@@ -26,23 +27,22 @@ use tidegate_common::event::record;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 
-/// Prefix of a store that nothing could be read from. One per lane is kept for whoever wants to look at it.
+/// Name prefix of an unreadable segment. One per lane is kept for inspection.
 const DAMAGED: &str = "damaged-";
 
-/// Names of events that are handed out after a start reach back so far from the last event, if the window is shorter.
+/// Minimum time span before the last event for which event IDs are recovered at startup, even if the deduplication
+/// window is shorter.
 const RECALL_MIN: Duration = Duration::from_secs(600);
 
-/// A lane as it was found.
+/// A lane after startup recovery, with its deduplication state.
 pub struct Opened {
-    /// The lane.
     pub lane: Arc<Lane>,
-    /// Its recent events.
     pub window: Window,
-    /// The named ones of what was stored last, however long ago that is now.
+    /// Fingerprints of the IDs of the events stored last, however long ago that was.
     pub last: Vec<Fingerprint>,
 }
 
-/// Opens the lane `name`, and the window of its recent events.
+/// Opens the lane `name` and rebuilds its deduplication window.
 pub fn open_lane(
     name: &str,
     settings: Settings,
@@ -53,13 +53,13 @@ pub fn open_lane(
 ) -> Result<Opened, OpenError> {
     let dir = settings.dir.clone();
     let failed = |what: &str, e: io::Error| OpenError(format!("lane {name}: cannot {what} {}: {e}", dir.display()));
-    files::create_dir_durable(&dir).map_err(|e| failed("make", e))?;
-    sweep(&dir).and_then(|()| relief::finish(&dir)).map_err(|e| failed("tidy", e))?;
+    files::create_dir_durable(&dir).map_err(|e| failed("create", e))?;
+    sweep(&dir).and_then(|()| relief::finish(&dir)).map_err(|e| failed("clean up", e))?;
     let mut found = survey(&dir, settings.tag).map_err(|e| failed("read", e))?;
     remove_given_up(&dir, &mut found);
-    let (mark, _) = MarkFile::open(&dir).map_err(|e| failed("write the mark of", e))?;
-    budget.add(set_aside(&dir, &found).map_err(|e| failed("set a damaged store aside in", e))?);
-    // Marks of earlier versions do not say how it was: then it counts how it is now.
+    let (mark, _) = MarkFile::open(&dir).map_err(|e| failed("write the checkpoint in", e))?;
+    budget.add(set_aside(&dir, &found).map_err(|e| failed("move a damaged segment aside in", e))?);
+    // Checkpoints of earlier releases do not record the durability mode, so assume the current setting.
     if found.cut && (found.lax || !settings.durable) {
         found.doubt_end();
     }
@@ -72,15 +72,15 @@ pub fn open_lane(
     let (ledger_lines, reserved) = (found.ledger.0.losses().len(), found.reserved);
     let lane = Lane::new(name.to_owned(), settings, clock, budget.clone(), meter, mark, book, ledger_lines, reserved);
     restore_holders(&lane);
-    lane.pass_letters().map_err(|e| failed("write the ledger of", e))?;
-    lane.open_mark().map_err(|e| failed("write the mark of", e))?;
+    lane.pass_letters().map_err(|e| failed("write the loss log in", e))?;
+    lane.open_mark().map_err(|e| failed("write the checkpoint in", e))?;
     if lane.settings.durable {
         files::sync_dir(&dir).map_err(|e| failed("sync", e))?;
     }
     Ok(Opened { lane: Arc::new(lane), window, last })
 }
 
-/// Removes what a crash left of removals and preparations.
+/// Removes the leftovers of segment removals and preparations that a crash interrupted.
 fn sweep(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -89,14 +89,14 @@ fn sweep(dir: &Path) -> io::Result<()> {
         if name.starts_with(segment::GONE) {
             segment::clear(&entry.path());
         } else if name == SPARE && !segment::clear(&entry.path()) {
-            // The next store needs the name.
+            // Move it out of the way, because the next prepared segment needs this name.
             segment::remove(&entry.path());
         }
     }
     Ok(())
 }
 
-/// Removes stores that were given up whole when the process ended.
+/// Removes segments whose eviction was recorded but not completed before the process stopped.
 fn remove_given_up(dir: &Path, found: &mut Survey) {
     let (cursor, confirmed) = (found.cursor(), found.confirmed);
     found.stores.retain(|store| {
@@ -105,29 +105,29 @@ fn remove_given_up(dir: &Path, found: &mut Survey) {
     });
 }
 
-/// Enters what was found to be lost into the ledger, and says how many events that are. One write for all: there may be thousands
-/// of gaps.
+/// Adds the losses found by the scan to the loss log, and returns the number of lost events. Writes once, because there
+/// may be thousands of gaps.
 fn enter_losses(lane: &str, dir: &Path, found: &mut Survey, now_ms: i64) -> u64 {
     let (ledger, damaged) = &mut found.ledger;
     for line in damaged.iter() {
-        tracing::error!(lane, entry = line.as_str(), "an entry in the ledger of losses is damaged, and does not count");
+        tracing::error!(lane, entry = line.as_str(), "ignoring a damaged entry in the loss log");
     }
     let before = ledger.lost(Reason::Damaged);
     for (gap, reason) in &found.lost {
-        tracing::error!(lane, first = gap.0, last = gap.1, reason, "events are lost");
+        tracing::error!(lane, first = gap.0, last = gap.1, reason, "stored events are lost and will not be delivered");
         ledger.add(Loss::all(*gap, Reason::Damaged, now_ms));
     }
-    // Gone they are, whether or not this can be written.
+    // The events are gone even if the loss log cannot be written.
     if let Err(e) = write_ledger(dir, ledger) {
-        tracing::error!(lane, error = %e, "cannot write the ledger of losses");
+        tracing::error!(lane, error = %e, "cannot write the loss log");
     }
     ledger.lost(Reason::Damaged) - before
 }
 
-/// Takes stores that nothing could be read from out of the way, and keeps the newest of them. How many bytes that one takes.
+/// Removes unreadable segments, but keeps the newest for inspection. Returns the disk space that the kept segment uses.
 fn set_aside(dir: &Path, found: &Survey) -> io::Result<u64> {
     let unreadable = || found.stores.iter().filter(|s| s.seal.is_none());
-    // Named and never filled: the process ended before its first commit.
+    // These segments are empty because the process stopped before their first commit.
     for unused in unreadable().filter(|s| s.first > found.last) {
         segment::remove(&dir.join(segment::dir_name(unused.first)));
     }
@@ -170,7 +170,8 @@ fn take_stock(found: &Survey, now_ms: i64) -> Book {
     Book::new(stores.collect(), found.last, found.cursor(), found.ledger.0.clone())
 }
 
-/// Restores how much disk space each sender and device holds, from the seals. Segments sealed by earlier versions count for nobody.
+/// Restores the disk usage per sender and device from the segment summaries. Summaries of earlier releases have no such
+/// data.
 fn restore_holders(lane: &Lane) {
     let mut unsealed = Vec::new();
     for store in &mut lane.book().stores {
@@ -181,12 +182,12 @@ fn restore_holders(lane: &Lane) {
     }
     for (first, last) in unsealed {
         if let Err(e) = charge_devices(lane, first, last) {
-            tracing::warn!(lane = lane.name, store = first, error = %e, "cannot read whose events a store has");
+            tracing::warn!(lane = lane.name, store = first, error = %e, "cannot read a segment to compute the disk usage per device");
         }
     }
 }
 
-/// Charges the devices in segment `first`, which has no seal because the process ended before it was written.
+/// Computes the usage per device of segment `first`, whose summary was not written before the process stopped.
 fn charge_devices(lane: &Lane, first: Seq, last: Seq) -> io::Result<()> {
     let mut index = Index::build(&lane.store_dir(first), lane.settings.tag)?;
     index.restrict(first..=last);
@@ -200,21 +201,21 @@ fn charge_devices(lane: &Lane, first: Seq, last: Seq) -> io::Result<()> {
             if bytes > 0
                 && let Ok((event, _)) = record::decode(&stored.record)
             {
-                // Who sent it is not on disk; most devices send of themselves.
+                // The sender is not stored, so assume that each device sends its own events.
                 lane.charge(stored.seq, Some(event.key()), event.key(), bytes);
             }
         }
     }
 }
 
-/// An instant so many milliseconds ago, or the oldest this machine can name.
+/// Returns the instant `ms` milliseconds ago, or the current one if that cannot be represented.
 fn long_ago(ms: i64) -> Instant {
     let now = Instant::now();
     now.checked_sub(Duration::from_millis(u64::try_from(ms).unwrap_or(0))).unwrap_or(now)
 }
 
-/// Reads the events of the window again, newest stores first, as far as its limits go. What was stored last is read also if
-/// the gateway stood still for longer than the window.
+/// Rebuilds the deduplication window from the newest segments, within its limits. Also returns the IDs of the events
+/// stored last, even after a downtime longer than the window.
 fn remember(book: &Book, settings: &Settings, now_ms: i64, fingerprints: &Fingerprints) -> (Window, Vec<Fingerprint>) {
     let mut window = Window::new(settings.window, ENTRIES_MAX);
     let span_ms = i64::try_from(settings.window.as_millis()).unwrap_or(i64::MAX);
@@ -234,7 +235,7 @@ fn remember(book: &Book, settings: &Settings, now_ms: i64, fingerprints: &Finger
                     events += names.len();
                     seen.push(names);
                 }
-                Err(e) => tracing::warn!(store = store.first, error = %e, "cannot read the names of stored events"),
+                Err(e) => tracing::warn!(store = store.first, error = %e, "cannot read the IDs of stored events; repeats of them will not be deduplicated"),
             }
             bytes += store.disk;
         }
@@ -249,17 +250,17 @@ fn remember(book: &Book, settings: &Settings, now_ms: i64, fingerprints: &Finger
     (window, last)
 }
 
-/// An event whose sender named it.
+/// A stored event whose sender gave it an ID.
 struct Named {
     ago_ms: i64,
     seq: Seq,
-    /// For the window: as its sender may repeat it.
+    /// Fingerprints for the deduplication window, one for each form in which the sender may repeat the event.
     events: [Fingerprint; 2],
-    /// Of its source and id.
+    /// Fingerprint of the event's source and ID.
     name: Fingerprint,
 }
 
-/// The events in `store` whose senders named them.
+/// Reads the events in the segment `store` that have sender-assigned IDs.
 fn names_in(settings: &Settings, store: &Store, now_ms: i64, fingerprints: &Fingerprints) -> io::Result<Vec<Named>> {
     let mut index = Index::build(&settings.dir.join(segment::dir_name(store.first)), settings.tag)?;
     index.restrict(store.first..=store.seal.last);
@@ -273,7 +274,7 @@ fn names_in(settings: &Settings, store: &Store, now_ms: i64, fingerprints: &Fing
             if let Ok((event, _)) = record::decode(&stored.record)
                 && !event.id_is_ours
             {
-                // Who sent it is not on disk; most devices send of themselves.
+                // The sender is not stored, so assume that each device sends its own events.
                 let sender = fingerprints.sender(event.key());
                 names.push(Named {
                     ago_ms: age_ms(stored.accepted_ms, now_ms),

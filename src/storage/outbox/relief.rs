@@ -1,10 +1,11 @@
-//! Makes room when the budget is used up: gives up what [`evict`](super::evict) chooses.
+//! Frees disk space when the budget is exhausted, by evicting what [`eviction_policy`](super::eviction_policy) chooses.
 //!
-//! At whatever moment the process ends, an acknowledged event is in its store or in the ledger, and not in both:
-//! - What a store that goes whole had is entered into the ledger first. A start finds the entry, and passes over the events or
-//!   removes the store.
-//! - A thinned store is written beside the old one and synced; then an entry in the ledger decides; then it takes the old one's
-//!   place. A start that finds it beside the old one looks whether its entry is the ledger's last, and finishes or undoes.
+//! Whenever the process stops, an acknowledged event is in either its segment or the loss log, never both:
+//! - Before a whole segment is deleted, its events are recorded in the loss log. Recovery finds the entry and skips the
+//!   events or removes the segment.
+//! - A thinned segment is written next to the old one and synced. A loss log entry commits the change, and then the new
+//!   segment replaces the old. If recovery finds both, it completes the swap if that entry is the last in the log, and
+//!   otherwise undoes it.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -26,35 +27,36 @@ use super::{Seq, Stored, keeper, segment};
 use tidegate_common::event::record;
 use tidegate_common::sys::files;
 
-/// Stores that are given up or thinned for one append at most. One of 16 MiB takes the place of some sixteen small ones, each of
-/// which may be thinned before it goes.
+/// Maximum number of eviction steps for one append. A 16 MiB append displaces about sixteen small segments, each of
+/// which may be thinned before it is deleted.
 const STEPS_MAX: usize = 256;
 
-/// Where giving events up makes no room, another program may have written as much meanwhile: so often in a row more go a moment later.
-/// After that a snapshot may have them, and each pause is twice as long as the one before.
+/// Number of consecutive futile evictions that are retried quickly, because another program may have used the freed
+/// space. After that, a snapshot probably holds the data, and each pause doubles.
 const BY_CHANCE_MAX: u32 = 2;
 const MOMENT: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
-/// Giving events up has made room if this part of their bytes is free afterwards: a file system may have compressed them.
+/// An eviction counts as effective if it frees at least 1/16 of the evicted bytes. The file system may have compressed
+/// them.
 const ROOM_PART: u64 = 16;
 
-/// Bytes of a store that are read at once.
+/// Bytes read from a segment per step while thinning or counting.
 const READ_BYTES: usize = 256 * 1024;
 
-/// Prefix of a thinned store that has not taken its place yet.
+/// Name prefix of a thinned segment that has not replaced the original yet.
 const THINNED: &str = "thinned-";
 
-/// Makes room among all lanes, for one of them at a time.
+/// Evicts old events across all lanes, on behalf of one commit at a time.
 #[derive(Debug, Default)]
 pub struct Relief {
     lanes: Weak<RwLock<Vec<Arc<Lane>>>>,
-    /// Held by whoever makes room.
+    /// Backoff state. Its lock also serializes evictions.
     in_vain: Mutex<InVain>,
 }
 
-/// How often in a row events were given up and the file system had no more room afterwards, and when that was last.
+/// The count and latest time of consecutive evictions that freed no space on the file system.
 #[derive(Debug, Default)]
 struct InVain {
     times: u32,
@@ -68,8 +70,8 @@ impl InVain {
             tracing::error!(
                 lane,
                 pause = ?self.pause(),
-                "old events were given up, and the file system has no more room than before: does a snapshot have them? No more go \
-                 before the pause is over"
+                "evicted old events, but no disk space was freed; a file system snapshot may still hold them. \
+                 Eviction is paused"
             );
         }
     }
@@ -87,7 +89,6 @@ impl InVain {
 }
 
 impl Relief {
-    /// Among these.
     pub fn among(lanes: &Arc<RwLock<Vec<Arc<Lane>>>>) -> Self {
         Self { lanes: Arc::downgrade(lanes), in_vain: Mutex::default() }
     }
@@ -97,20 +98,20 @@ impl Relief {
         lanes.unwrap_or_default()
     }
 
-    /// Bytes that `sender` holds in all lanes. `None`: it need not leave any room, for a lane with this `policy` gives up events for
-    /// every other lane.
+    /// Returns the bytes that `sender` uses in all lanes. Returns `None` if no fair share applies, because a lane with
+    /// `policy` yields to every other lane.
     pub fn held_by(&self, sender: &str, policy: &Policy) -> Option<u64> {
         let lanes = self.lanes();
         let is_shared = lanes.iter().any(|lane| !policy.yields_to(&lane.policy()));
         is_shared.then(|| lanes.iter().map(|lane| lane.holders.held_by(sender)).sum())
     }
 
-    /// Reserves `bytes` for a commit of `lane` that has `reserved` already, at the cost of old events; or says what is full.
+    /// Reserves `bytes` for a commit of `lane` that has already `reserved` some, evicting old events if necessary.
     pub fn reserve(&self, lane: &Lane, bytes: u64, reserved: u64, sender: Option<&str>) -> Result<(), Short> {
         let wants = lane.policy();
         let mut in_vain = self.in_vain.lock().unwrap_or_else(PoisonError::into_inner);
         let mut short = match lane.reserve(bytes, reserved, sender) {
-            Ok(()) => return Ok(()), // somebody else has just made room
+            Ok(()) => return Ok(()), // another thread has just freed space
             Err(short) => short,
         };
         let mut lanes = self.lanes();
@@ -121,7 +122,7 @@ impl Relief {
                 return Err(short);
             }
             let (free_before, used) = (free(), lane.budget.used());
-            // Where a lane's own limit is reached, others cannot help.
+            // If the lane's own limit is reached, evicting from other lanes does not help.
             let helps = |other: &&Arc<Lane>| !short.own || other.name == lane.name;
             let helping: Vec<&Arc<Lane>> = lanes.iter().filter(helps).collect();
             helping.iter().for_each(|lane| keeper::reclaim(lane));
@@ -133,7 +134,7 @@ impl Relief {
                 && let Some(step) = evict::step(policy.on_full, offers)
                 && let Err(e) = lane.yield_store(step)
             {
-                tracing::error!(lane = lane.name, error = %e, "cannot give up old events");
+                tracing::error!(lane = lane.name, error = %e, "cannot evict old events");
                 return Err(short);
             }
             short = match lane.reserve(bytes, reserved, sender) {
@@ -162,11 +163,11 @@ impl Relief {
     }
 }
 
-/// A thinned store that waits for its place.
+/// A thinned copy of a segment that has not replaced the original yet.
 struct Halved {
     seal: Seal,
     disk: u64,
-    /// Events that it has no more.
+    /// Number of events that the thinning removed.
     lost: u64,
 }
 
@@ -179,7 +180,7 @@ impl Lane {
     fn yield_store(&self, step: Step) -> io::Result<()> {
         let _alone = self.tidying.lock().unwrap_or_else(PoisonError::into_inner);
         let first = step.store();
-        // Drained meanwhile, or about to be read: then it is no more to be had.
+        // The segment may have been drained or started to be read since it was chosen.
         let Some(store) = self.book().lead_out(first) else { return Ok(()) };
         self.close(first);
         let done = match step {
@@ -193,7 +194,7 @@ impl Lane {
 
     fn drop_store(&self, store: &Store) -> io::Result<()> {
         if self.book().cursor.unsynced().is_some() {
-            // Or the next start takes the confirmed events before the gap for lost ones.
+            // Otherwise recovery would report the confirmed events before the gap as lost.
             self.sync_mark(false)?;
         }
         let (gap, events) = self.left_in(store);
@@ -202,7 +203,7 @@ impl Lane {
             first = gap.0,
             last = gap.1,
             events,
-            "the disk budget is used up: old events go"
+            "the disk budget is exhausted; evicting old events"
         );
         let loss = Loss { events, ..Loss::all(gap, Reason::Full, self.clock.unix_ms()) };
         if events > 0 {
@@ -217,34 +218,34 @@ impl Lane {
         if segment::remove(&dir) {
             self.budget.release(gone.map_or(0, |gone| gone.disk));
         } else {
-            // The next start finds it, with its entry in the ledger.
-            tracing::warn!(dir = %dir.display(), "cannot remove a store that was given up");
+            // The next startup finds the loss log entry and removes the segment.
+            tracing::warn!(dir = %dir.display(), "cannot remove an evicted segment");
         }
         Ok(())
     }
 
-    /// The store of this name, if it was thinned out.
+    /// Returns the segment that starts at `first`, if it was thinned.
     fn thinned(&self, first: Seq) -> Option<Store> {
         self.book().stores.iter().find(|s| s.first == first && s.seal.absent > 0).cloned()
     }
 
-    /// How often the store of this name was thinned out.
+    /// Returns how many times the segment that starts at `first` was thinned.
     pub fn halvings(&self, first: Seq) -> u8 {
         self.book().stores.iter().find(|s| s.first == first).map_or(0, |s| s.seal.halvings)
     }
 
-    /// Enters into the ledger what of `range` the store `first` should have and its `index` does not.
+    /// Records as lost the events in `range` that segment `first` should contain but its `index` lacks.
     pub fn report_damage(&self, first: Seq, index: &Index, range: RangeInclusive<Seq>) -> io::Result<()> {
         if let Some(thinned) = self.thinned(first) {
             return self.look_for_more(&thinned, index);
         }
         for gap in index.missing(range) {
-            self.lose(gap, "the blocks that held them are damaged");
+            self.lose(gap, "the blocks that held the events are damaged");
         }
         Ok(())
     }
 
-    /// Damage to a thinned store: which sequences it had nobody knows, but how many.
+    /// Records damage to a thinned segment. Only the number of lost events is known, not their sequence numbers.
     fn look_for_more(&self, store: &Store, index: &Index) -> io::Result<()> {
         let gap = (store.first, store.seal.last);
         let there: u64 = index.heads().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
@@ -257,7 +258,7 @@ impl Lane {
             first = gap.0,
             last = gap.1,
             events = damaged,
-            "events of a thinned store are lost"
+            "events in a thinned segment are damaged and will not be delivered"
         );
         self.enter(Loss { events: damaged, ..Loss::all(gap, Reason::Thinned, self.clock.unix_ms()) }, || Ok(()))?;
         if let Some(store) = self.book().stores.iter_mut().find(|s| s.first == store.first) {
@@ -266,7 +267,7 @@ impl Lane {
         Ok(())
     }
 
-    /// The part of a store that is not confirmed, and how many events are in it.
+    /// Returns the unconfirmed range of a segment and the number of events in it.
     fn left_in(&self, store: &Store) -> (Gap, u64) {
         let (gap, unknown) = {
             let book = self.book();
@@ -281,7 +282,7 @@ impl Lane {
         (gap, counted.unwrap_or_else(|_| all.saturating_sub(store.seal.absent_after(store.first, gap.0 - 1))))
     }
 
-    /// How many events of a store lie within `gaps`.
+    /// Counts the events of a segment that lie within `gaps`.
     fn count_in(&self, store: &Store, gaps: &[Gap]) -> io::Result<u64> {
         let mut index = Index::build(&self.store_dir(store.first), self.settings.tag)?;
         index.restrict(store.first..=store.seal.last);
@@ -297,8 +298,8 @@ impl Lane {
     }
 
     fn thin_store(&self, store: &Store, step: Step) -> io::Result<()> {
-        // More than this is not worth it, or there is no room for it: see `Outbox::set_policies`.
-        // A full store may be a little larger than that room allows for.
+        // A larger copy is not worthwhile or exceeds the headroom (see `Outbox::set_policies`). A full segment may be
+        // slightly larger than the headroom assumes.
         let full = store.disk.min(self.settings.store_bytes_max);
         let disk_max = if step.thins() { full / 4 * 3 } else { full / 2 };
         if self.budget.reserve_rest(disk_max).is_err() {
@@ -335,7 +336,7 @@ impl Lane {
         }
     }
 
-    /// Thinning does not help here: the store goes whole in its turn.
+    /// Excludes a segment from further thinning, so that it is eventually deleted as a whole.
     fn keep_whole(&self, first: Seq) {
         if let Some(store) = self.book().stores.iter_mut().find(|s| s.first == first) {
             store.seal.halvings = HALVINGS_MAX;
@@ -343,7 +344,8 @@ impl Lane {
         }
     }
 
-    /// Writes the events that are left after `step` into a new store at `made`. `None`: that takes more than `disk_max`.
+    /// Writes the events that survive `step` to a new segment at `made`. Returns `None` if that exceeds `disk_max` or
+    /// removes no event.
     fn halve(&self, store: &Store, made: &Path, disk_max: u64, step: Step) -> io::Result<Option<Halved>> {
         let mut index = Index::build(&self.store_dir(store.first), self.settings.tag)?;
         index.restrict(store.first..=store.seal.last);
@@ -391,7 +393,7 @@ impl Lane {
         let span = store.seal.last + 1 - store.first;
         let halvings = store.seal.halvings + u8::from(step.thins());
         let mut senders = store.held.holdings().senders;
-        // A device that sends its own events has nothing left here as their sender either.
+        // A device that sends its own events is also their sender, so remove that usage too.
         senders.retain(|(sender, _)| step.thins() || is_spared(sender));
         let holdings = Holdings { senders, ..held.holdings() }.scaled_to(bytes);
         let seal = Seal { payload, absent: span - kept, halvings, holdings, ..store.seal.clone() };
@@ -403,7 +405,7 @@ impl Lane {
         Ok((lost > 0).then_some(Halved { seal, disk: bytes, lost }))
     }
 
-    /// Events with gaps between them, as blocks.
+    /// Encodes events with gaps in their sequence numbers as blocks.
     fn blocks(&self, events: &[Stored]) -> Vec<Packed> {
         let codec = &self.settings.codec;
         if !codec.is_plain() {
@@ -412,14 +414,14 @@ impl Lane {
         let follows = |a: &Stored, b: &Stored| b.seq == a.seq + 1 && a.accepted_ms == b.accepted_ms;
         let runs = events.chunk_by(follows).filter_map(|run| Some((run.first()?, run)));
         let blocks = runs.flat_map(|(first, run)| {
-            let len = u32::try_from(run.len()).unwrap_or(u32::MAX); // at most some thousands are read at once
+            let len = u32::try_from(run.len()).unwrap_or(u32::MAX); // one read returns at most a few thousand events
             let group = Group { tag: self.settings.tag, first: first.seq, len, accepted_ms: first.accepted_ms };
             block::pack(&group, codec.sealer(), run.iter().map(|stored| &stored.record[..]))
         });
         blocks.collect()
     }
 
-    /// Enters the loss, and puts the store at `made` into the old one's place.
+    /// Records the loss, then replaces the old segment with the one at `made`.
     fn replace(&self, store: &Store, made: &Path, halved: Halved) -> io::Result<Halved> {
         let gap = (store.first, store.seal.last);
         let loss = Loss { events: halved.lost, ..Loss::all(gap, Reason::Thinned, self.clock.unix_ms()) };
@@ -428,7 +430,7 @@ impl Lane {
             first = gap.0,
             last = gap.1,
             events = halved.lost,
-            "the disk budget is used up: old events are thinned out"
+            "the disk budget is exhausted; thinning old events"
         );
         let named = self.settings.dir.join(name(&loss));
         fs::rename(made, &named)?;
@@ -447,12 +449,12 @@ impl Lane {
     }
 }
 
-/// What a thinned store is called before it has its place: the entry in the ledger that it belongs to.
+/// Returns the temporary name of a thinned segment, which identifies its loss log entry.
 fn name(loss: &Loss) -> String {
     format!("{THINNED}{}-{}-{}", segment::dir_name(loss.first), loss.events, loss.at_ms)
 }
 
-/// Puts the thinned store at `named` into the place of the old one.
+/// Replaces the original segment with the thinned one at `named`.
 fn settle(lane_dir: &Path, named: &Path, loss: &Loss) -> io::Result<()> {
     let place = lane_dir.join(segment::dir_name(loss.first));
     if !segment::remove(&place) {
@@ -462,7 +464,7 @@ fn settle(lane_dir: &Path, named: &Path, loss: &Loss) -> io::Result<()> {
     files::sync_dir(lane_dir)
 }
 
-/// Finishes or undoes the thinning that the end of a process has interrupted.
+/// Completes or undoes a thinning that a crash interrupted.
 pub fn finish(lane_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(lane_dir)? {
         let entry = entry?;

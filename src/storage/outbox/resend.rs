@@ -1,5 +1,5 @@
-//! Appends dead letters to their lanes again once somebody has marked them (`tidegate outbox dead retry`), and finds those that
-//! were dropped.
+//! Appends dead letters to their lanes again after `tidegate outbox dead-letters retry` has marked them, and notices
+//! dropped ones.
 
 use std::io;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use tokio_util::sync::CancellationToken;
 use super::dead::{Letter, Mark, Opened};
 use super::{AppendError, Outbox, Seq};
 
-/// How often the letters are looked at: people wait for it.
+/// Interval between scans of the dead letters. Short, because an operator waits for the result.
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 impl Outbox {
-    /// Looks after the dead letters until `stop`.
+    /// Scans the dead letters and retries the marked ones until `stop` is canceled.
     pub async fn keep_dead_letters(&self, stop: CancellationToken) {
         let mut failing = false;
         loop {
@@ -22,17 +22,17 @@ impl Outbox {
                 () = tokio::time::sleep(LOOK_EVERY) => {}
             }
             let done = self.resend_marked().await;
-            // The same again and again is one line in the log.
+            // Log only the first of consecutive failures.
             if let Err(reason) = &done
                 && !failing
             {
-                tracing::warn!(reason, "a dead letter is not appended again yet; trying again");
+                tracing::warn!(reason, "cannot return a dead letter to its lane yet; retrying");
             }
             failing = done.is_err();
         }
     }
 
-    /// Appends those that are marked, up to the first that has to wait.
+    /// Retries the marked dead letters in order, and stops at the first transient failure.
     pub(super) async fn resend_marked(&self) -> Result<(), String> {
         let dead = self.0.ground.dead.clone();
         let marked = tokio::task::spawn_blocking(move || dead.look()).await.map_err(|e| e.to_string())?;
@@ -42,11 +42,12 @@ impl Outbox {
         Ok(())
     }
 
-    /// Appends one. An error passes; after what does not pass the letter is marked no more.
+    /// Appends one dead letter to its lane. Returns transient failures as errors; a permanent failure only clears the
+    /// retry mark.
     async fn resend(&self, letter: &Letter) -> Result<(), String> {
         let letters = self.0.ground.dead.letters().clone();
         let (take, marked) = (letters.clone(), letter.clone());
-        // First of all: whatever happens from here on, the event is appended once and not every second.
+        // Change the mark first, so that a later failure cannot cause the event to be appended every second.
         let (taken, opened) = blocking(move || {
             let taken = take.mark(&marked, Mark::Taken)?;
             let opened = take.open(&taken);
@@ -55,12 +56,12 @@ impl Outbox {
         .await?;
         let (mark, why) = match self.append_letter(&taken, opened).await {
             Ok(seq) => {
-                tracing::info!(letter = letter.id(), seq, "a dead letter is appended again");
+                tracing::info!(letter = letter.id(), seq, "returned a dead letter to its lane");
                 return blocking(move || letters.remove(&taken)).await;
             }
             Err(Unsent::Later(why)) => (Mark::Again, Err(why)),
             Err(Unsent::Never(why)) => {
-                tracing::error!(letter = letter.id(), reason = why, "a dead letter cannot be appended again");
+                tracing::error!(letter = letter.id(), reason = why, "cannot return a dead letter to its lane; it stays a dead letter");
                 (Mark::None, Ok(()))
             }
         };
@@ -69,7 +70,7 @@ impl Outbox {
 
     async fn append_letter(&self, letter: &Letter, opened: io::Result<Opened>) -> Result<Seq, Unsent> {
         let opened = opened.map_err(|e| Unsent::Never(e.to_string()))?;
-        let no_lane = || Unsent::Never(format!("there is no lane {} any more", letter.lane));
+        let no_lane = || Unsent::Never(format!("lane {} no longer exists", letter.lane));
         let mut batch = self.writer(&letter.lane).ok_or_else(no_lane)?.batch();
         batch.push_again(&opened.record).map_err(|e| Unsent::Never(format!("{e} (outbox.max_event)")))?;
         let later = |e: AppendError| Unsent::Later(e.to_string());
@@ -77,11 +78,9 @@ impl Outbox {
     }
 }
 
-/// Why a letter was not appended.
+/// The reason why a dead letter was not appended to its lane again.
 enum Unsent {
-    /// That passes.
     Later(String),
-    /// That does not.
     Never(String),
 }
 

@@ -1,32 +1,32 @@
-//! Whether the file system has room: asked again only as often as the answer can matter. [pure]
+//! Caches the file system's free space, and queries it again only when the result could matter. [pure]
 //!
-//! An answer is trusted for [`LOOK_EVERY`], less all that we reserved since, and only while [`MARGIN_BYTES`] more
-//! than wanted are free. Whoever is closer to the end asks every time. So the bytes that must stay free do, unless
-//! all others together write the margin within that time; then the disk refuses, and nothing of it is acknowledged.
+//! A result, minus our reservations since, is valid for [`CACHE_TTL`], and only while it exceeds the need by
+//! [`MARGIN_BYTES`]. Closer to the limit, every reservation queries. The minimum free space is therefore kept unless
+//! other programs write the whole margin within that time. In that case the write fails and nothing is acknowledged.
 
 use std::time::{Duration, Instant};
 
-/// How long an answer is trusted: with some hundred questions a second they cost nothing any more.
+/// How long a free space result stays valid. About a hundred queries per second cost almost nothing.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// What others may write within [`LOOK_EVERY`]; 25 GB a second is more than memory takes. It also covers what was
-/// reserved before the answer and written after it: a group and one body more, some 20 MB, per lane.
+/// Bytes that other programs may write within [`CACHE_TTL`]: 25 GB/s, more than memory can take. It also covers space
+/// reserved before a query and written after it, about 20 MB per lane (one commit plus one request body).
 const MARGIN_BYTES: u64 = 256 << 20;
 
-/// What is known of the room.
+/// The cached free space of the outbox's file system.
 #[derive(Debug, Default)]
 pub struct Room(Option<Look>);
 
 #[derive(Debug)]
 struct Look {
     at: Instant,
-    /// What the system said, less what was taken since.
+    /// Free bytes at the time of the query, minus the reservations since.
     left: u64,
 }
 
 impl Room {
-    /// Takes `bytes`, if `keep` bytes stay free besides; otherwise says how many are free. `ask` may have no answer:
-    /// then the disk itself will tell.
+    /// Reserves `bytes` if at least `keep` bytes stay free, and otherwise returns the free bytes as the error. Succeeds
+    /// if the query `ask` fails, because the write then detects a full disk.
     pub fn take(&mut self, bytes: u64, keep: u64, now: Instant, ask: impl FnOnce() -> Option<u64>) -> Result<(), u64> {
         let floor = keep.saturating_add(bytes);
         let far = floor.saturating_add(MARGIN_BYTES);
@@ -44,12 +44,12 @@ impl Room {
         }
     }
 
-    /// Bytes that were free when the system was last asked, less what was taken since.
+    /// Returns the free bytes at the last query, minus the reservations since.
     pub fn left(&self) -> Option<u64> {
         self.0.as_ref().map(|look| look.left)
     }
 
-    /// Counts what was written without having been taken.
+    /// Subtracts bytes that were written without a reservation.
     pub fn spend(&mut self, bytes: u64) {
         if let Some(look) = &mut self.0 {
             look.left = look.left.saturating_sub(bytes);
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(room.take(1, KEEP, now, || Some(KEEP)), Err(KEEP), "asked again");
     }
 
-    /// What happens on a file system: we take and write, we write untaken, others write, others make room.
+    /// A file system event: the outbox writes with or without a reservation, or another program writes or frees space.
     #[derive(Clone, Debug)]
     enum Step {
         Take(u64),
@@ -131,7 +131,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever happens, what must stay free does, as long as others write no more than the margin within the time.
+        /// The free-space watermark holds as long as other programs write no more than the margin per cache interval.
         #[test]
         fn what_was_granted_leaves_the_watermark(
             free in (0..(1_u64 << 30)),

@@ -1,10 +1,12 @@
-//! Reads a store's blocks straight from its file, without opening the database.
+//! Reads a segment's blocks directly from its file, without opening the sled database.
 //!
-//! sled keeps a value's bytes unchanged and in one piece in its file `db`, and every value of ours is a block
-//! that proves itself. So a store can be read while sled writes it, on a full or read-only disk, and whatever
-//! happened to the file: damage costs the blocks it hits. Opening the database instead would need space, change
-//! the directory, panic on many a flipped byte, and *zero* everything behind one: sled takes the first message it
-//! cannot read for the end of its log (tests `sled_itself_would_destroy…` in this module shows it).
+//! sled stores each value unchanged and contiguously in its `db` file, and each of our values is a self-validating
+//! block. A segment can therefore be read while sled writes it, and on a full or read-only disk. Damage costs only the
+//! blocks that it hits.
+//!
+//! Opening the database would need disk space, modify the directory, and panic on many flipped bytes. It would also
+//! *zero* everything after one, because sled treats the first unreadable message as the end of its log (see the test
+//! `sled_itself_would_destroy…`).
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,17 +23,17 @@ use super::cursor::Gap;
 use super::keys::KeyId;
 use super::{Seq, Stored};
 
-/// Bytes read at once: what a reader holds in memory, and a small part of a slow card's second.
+/// Bytes read per call. Bounds a reader's memory, and takes a fraction of a second even on a slow SD card.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// What a disk reads at least, or not at all.
+/// Size in bytes of the smallest unit that a disk reads or fails to read.
 const PAGE_BYTES: u64 = 4096;
 
-/// Name of the file in which sled keeps everything.
+/// Name of sled's data file within a segment's directory.
 pub const FILE: &str = "db";
 
-/// Where the blocks of a store lie in its file. The file is opened for each reading: held open, it would take its space after it
-/// was removed.
+/// The locations of a segment's blocks in its file. The file is reopened for each read, because an open file keeps its
+/// disk space after deletion.
 #[derive(Debug)]
 pub struct Index {
     path: PathBuf,
@@ -46,12 +48,13 @@ struct Place {
 }
 
 impl Index {
-    /// Finds every good block in the store at `dir`.
+    /// Indexes all valid blocks of the segment at `dir`.
     pub fn build(dir: &Path, tag: u64) -> io::Result<Self> {
         Self::find(dir, tag, File::read_at)
     }
 
-    /// Finds the good blocks around what the disk cannot read. Not for whoever gives up what is missing: a disk may answer again.
+    /// Indexes the valid blocks, skipping unreadable pages. Do not use the result to discard missing events, because
+    /// the read error may be temporary.
     pub fn salvage(dir: &Path, tag: u64) -> io::Result<Self> {
         Self::find(dir, tag, read_around)
     }
@@ -65,22 +68,23 @@ impl Index {
         Ok(Self { path, tag, places: complete(places.into_values()) })
     }
 
-    /// Keeps only what lies within `range`.
+    /// Drops the blocks that are not entirely within `range`.
     pub fn restrict(&mut self, range: RangeInclusive<Seq>) {
         self.places.retain(|p| range.contains(&p.head.first) && range.contains(&p.head.last));
     }
 
-    /// The heads of all blocks, in order.
+    /// Returns the headers of all blocks, in sequence order.
     pub fn heads(&self) -> impl DoubleEndedIterator<Item = &Head> {
         self.places.iter().map(|p| &p.head)
     }
 
-    /// Events of all blocks, in bytes.
+    /// Returns the decoded size of all blocks' payloads, in bytes.
     pub fn payload_bytes(&self) -> u64 {
         self.heads().map(|h| h.opened as u64).sum()
     }
 
-    /// The key that this store is encrypted with. It has one: whoever makes a store writes all of it.
+    /// Returns the ID of the key that the segment is encrypted with, if any. There is only one, because a single
+    /// process writes the whole segment.
     pub fn key(&self) -> io::Result<Option<KeyId>> {
         let Some(place) = self.places.first() else { return Ok(None) };
         let file = File::open(&self.path)?;
@@ -88,7 +92,7 @@ impl Index {
         Ok(codec::key_of(place.head.form, &stored))
     }
 
-    /// Leaves out what has the right checksum and cannot be opened for its place: somebody has put it there.
+    /// Drops blocks that have a valid checksum but fail authentication, which indicates tampering.
     pub fn leave_out_forged(&mut self, codec: &Codec) {
         let Ok(file) = File::open(&self.path) else { return };
         let places = std::mem::take(&mut self.places).into_iter();
@@ -99,7 +103,7 @@ impl Index {
         self.places = complete(places.filter(genuine));
     }
 
-    /// The sequences of `range` that no block has.
+    /// Returns the sequence ranges within `range` that no block covers.
     pub fn missing(&self, range: RangeInclusive<Seq>) -> Vec<Gap> {
         let mut gaps = Vec::new();
         let mut next = *range.start();
@@ -115,7 +119,7 @@ impl Index {
         gaps
     }
 
-    /// Events at or after `from`, in order, until they have `max_bytes` or there are no more in this store.
+    /// Reads the events at or after `from`, in order, until they reach `max_bytes` or the segment ends.
     pub fn read(&self, from: Seq, max_bytes: usize, codec: &Codec) -> io::Result<Vec<Stored>> {
         let file = File::open(&self.path)?;
         let mut out = Vec::new();
@@ -131,11 +135,12 @@ impl Index {
         Ok(out)
     }
 
-    /// One past the last of the places from `at` on that one read covers: they follow each other in the file.
+    /// Returns the exclusive end index of the blocks from `at` on that are consecutive in the file and fit into one
+    /// read.
     fn run(&self, at: usize, max_bytes: usize) -> usize {
         let start = self.places[at].offset;
         let limit = (max_bytes + block::VALUE_BYTES_MAX).min(CHUNK_BYTES) as u64;
-        // What is compressed becomes many times as much in memory.
+        // Also limit the decoded size, because compressed blocks expand many times in memory.
         let mut opened = self.places[at].head.opened;
         let mut end = at + 1;
         while let Some(next) = self.places.get(end) {
@@ -165,7 +170,7 @@ impl Index {
         let Some((first, last)) = places.first().zip(places.last()) else { return Ok(()) };
         let span = (last.offset + last.head.total() as u64).checked_sub(first.offset);
         let chunk = match span {
-            // After an error each block is read by itself: the page that cannot be read may lie between them.
+            // If this read fails, read each block separately: the unreadable page may lie between blocks.
             Some(span) if span <= CHUNK_BYTES as u64 => {
                 read_at(file, first.offset, span).ok().map(|bytes| (first.offset, bytes))
             }
@@ -175,16 +180,16 @@ impl Index {
         for place in places {
             let bytes = match &chunk {
                 Some((start, bytes)) if place.offset >= *start => {
-                    // Within the span: the places of a run follow each other.
+                    // The offset is within the chunk, because the blocks of a run are consecutive.
                     let at = usize::try_from(place.offset - start).unwrap_or(usize::MAX).min(bytes.len());
                     bytes.slice(at..(at + place.head.total()).min(bytes.len()))
                 }
                 _ => read_at(file, place.offset, place.head.total() as u64)?,
             };
-            // Checked again: between the two readings the disk may have failed, or another store have taken this one's place.
+            // Validate again: since indexing, the disk may have failed or thinning may have replaced the segment.
             let head = block::parse(&bytes, self.tag).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
             if head != place.head {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "another block lies there now"));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "the block changed after the segment was indexed"));
             }
             let payload = block::open(&bytes, &head, codec)?;
             if !head.is_part() {
@@ -200,7 +205,7 @@ impl Index {
     }
 }
 
-/// Cuts a payload into events and keeps those at or after `from`.
+/// Splits a payload into events, and appends those at or after `from` to `out`.
 pub fn push_records(head: &Head, payload: &Bytes, from: Seq, out: &mut Vec<Stored>) -> io::Result<()> {
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, block::BlockError::Malformed);
     let events = block::events(head, payload).ok_or_else(malformed)?;
@@ -214,10 +219,11 @@ fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// Reads some bytes of a file from an offset on, as [`FileExt::read_at`] does.
+/// A positioned read function with the contract of [`FileExt::read_at`].
 type ReadAt = fn(&File, &mut [u8], u64) -> io::Result<usize>;
 
-/// A page that the disk cannot read comes as zeros: no block begins there, and one that reaches into it has a wrong checksum.
+/// Reads from `file`, substituting zeros for an unreadable page. No block starts in such a page, and one that overlaps
+/// it fails its checksum.
 fn read_around(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
     let is_unreadable = |read: &io::Result<usize>| read.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::EIO));
     let read = file.read_at(buffer, at);
@@ -233,10 +239,10 @@ fn read_around(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
     Ok(page)
 }
 
-/// Calls `seen` with the offset and the head of every good block in `file`.
+/// Calls `seen` with the offset and header of every valid block in `file`.
 fn each_block(file: &File, tag: u64, read: ReadAt, mut seen: impl FnMut(u64, Head)) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
-    let (mut start, mut filled) = (0_u64, 0_usize); // buffer[..filled] is the file from `start` on
+    let (mut start, mut filled) = (0_u64, 0_usize); // buffer[..filled] holds the file from offset `start`
     loop {
         let got = match read(file, &mut buffer[filled..], start + filled as u64) {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
@@ -250,7 +256,7 @@ fn each_block(file: &File, tag: u64, read: ReadAt, mut seen: impl FnMut(u64, Hea
                     seen(start + place as u64, head);
                     at = place + head.total();
                 }
-                // More bytes may make it one; at the end of the file there are none.
+                // At the end of the file, an incomplete block can never be completed, so skip it.
                 Found::More(place) if got == 0 => at = place + 1,
                 Found::More(place) => {
                     at = place;
@@ -267,10 +273,10 @@ fn each_block(file: &File, tag: u64, read: ReadAt, mut seen: impl FnMut(u64, Hea
     }
 }
 
-/// Leaves out the parts of large events that are not all there.
+/// Drops the parts of large events that are incomplete.
 fn complete(places: impl Iterator<Item = Place>) -> Vec<Place> {
     let mut out: Vec<Place> = Vec::new();
-    let mut parts = 0_usize; // at the end of `out`, of an event that is not complete yet
+    let mut parts = 0_usize; // number of parts of an incomplete event at the end of `out`
     for place in places {
         let (part, of) = place.head.part;
         let continues = parts == usize::from(part)

@@ -1,9 +1,11 @@
-//! A store: one small sled database that is filled, sealed, read and removed whole.
+//! Creates, writes and removes outbox segments. Each is a small sled database that is filled once and deleted as a
+//! whole.
 //!
-//! Many small databases instead of one, because sled never gives space back. Within one, every nine values get
-//! a tree of their own: sled appends to a page up to ten times and then rewrites all of it, and nine values of
-//! 14 KB stay below the 128 KB from which on a page would go to a blob file that sled never syncs.
-//! A store is only ever written by the process that made it and never opened by sled again (see [`super::scan`]).
+//! We use many small databases because sled never releases disk space. Within a database, every nine values get their
+//! own tree, because sled appends to a page up to ten times and then rewrites it. Nine values of 14 KB also stay below
+//! 128 KB, where sled would move the page to a blob file that it never syncs.
+//!
+//! Only the process that created a segment writes to it, and sled never opens it again (see [`super::block_index`]).
 
 use std::fs::{self, File};
 use std::io;
@@ -18,24 +20,25 @@ use crate::sync_barrier;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
 
-/// Values per tree; see above.
+/// Maximum values per sled tree. Nine avoid both page rewrites and unsynced blob files (see the module documentation).
 const TREE_VALUES_MAX: usize = 9;
 
-/// Trees per store: for each one sled writes the list of all trees again.
+/// Maximum trees per segment, because sled rewrites the list of all trees for each new one.
 const TREES_MAX: usize = 128;
 
-/// Sequences per store at most. With the directory's name it bounds what a lost store can have held.
-/// 65,536 events of 128 bytes fill a store by size, so it seldom decides.
+/// Maximum events per segment. Together with the directory name, it bounds which events a lost segment held. It rarely
+/// applies: 65,536 events of 128 bytes already fill a segment by size.
 pub const EVENTS_MAX: u64 = 65_536;
 
-/// sled's page cache per database. Nothing is read back through it.
+/// Size of sled's page cache per database, in bytes. Small, because we never read through sled.
 const CACHE_BYTES: u64 = 1 << 20;
 
-/// What a store takes on disk besides the bytes of its events: its directory, sled's directory `blobs`, the files `conf` and `seal`, and the
-/// unused end of the last page. A thinned store has a second `seal` instead of `blobs` and `conf`.
+/// Disk space that a segment needs besides its events: its directory, sled's `blobs` directory, the files `conf` and
+/// `seal`, and the rest of the last page. A thinned segment has a second `seal` instead of `blobs` and `conf`.
 pub const OVERHEAD_BYTES: u64 = 5 * PAGE_BYTES;
 
-/// sled's database. It writes once more when it goes, and panics if it cannot; nothing of ours is in that.
+/// A sled database that is safe to drop. sled writes once more on drop and panics if that fails, but that write
+/// contains none of our data.
 #[derive(Debug)]
 struct Db(Option<sled::Db>);
 
@@ -49,7 +52,7 @@ impl Db {
     }
 
     fn get(&self) -> io::Result<&sled::Db> {
-        self.0.as_ref().ok_or_else(|| io::Error::other("the store is closed"))
+        self.0.as_ref().ok_or_else(|| io::Error::other("the segment's database is closed"))
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -65,22 +68,22 @@ impl Drop for Db {
             Ok(())
         });
         if let Err(error) = closed {
-            tracing::debug!(%error, "while a store is closed");
+            tracing::debug!(%error, "error while closing a segment's database");
         }
     }
 }
 
-/// A store that is open and empty, under a temporary name.
+/// An empty, open segment that was created in advance under a temporary name.
 #[derive(Debug)]
 pub struct Spare {
     db: Db,
     dir: PathBuf,
 }
 
-/// The store that takes a lane's commits.
+/// The segment that currently receives a lane's commits.
 #[derive(Debug)]
 pub struct Active {
-    // Before the database: whoever goes last may panic.
+    // Declared before `db`, so that it is dropped first. The last handle to be dropped may panic.
     tree: Option<sled::Tree>,
     db: Db,
     in_tree: usize,
@@ -90,18 +93,18 @@ pub struct Active {
     file: File,
 }
 
-/// The name of the store whose first event is `first`.
+/// Returns the directory name of the segment whose first sequence number is `first`.
 pub fn dir_name(first: Seq) -> String {
     format!("{first:020}")
 }
 
-/// The inverse of [`dir_name`].
+/// Parses a name produced by [`dir_name`] into the segment's first sequence number.
 pub fn parse_dir_name(name: &str) -> Option<Seq> {
     (name.len() == 20 && name.bytes().all(|b| b.is_ascii_digit())).then(|| name.parse().ok()).flatten()
 }
 
 impl Spare {
-    /// Makes an empty store at `dir` and puts its files and their names on disk, if `durable`.
+    /// Creates an empty segment at `dir`. If `durable`, also syncs its files and directory.
     pub fn create(dir: &Path, durable: bool) -> io::Result<Self> {
         if dir.exists() {
             fs::remove_dir_all(dir)?;
@@ -109,7 +112,7 @@ impl Spare {
         let config = sled::Config::new().path(dir).cache_capacity(CACHE_BYTES).flush_every_ms(None).create_new(true);
         let db = Db::make(&config)?;
         if durable {
-            // sled syncs none of these by itself.
+            // sled does not sync these files or their directory.
             for file in ["conf", scan::FILE] {
                 File::open(dir.join(file))?.sync_all()?;
             }
@@ -118,8 +121,8 @@ impl Spare {
         Ok(Self { db, dir: dir.to_owned() })
     }
 
-    /// Gives the store its name. sled uses the path only while it opens a database and for values so large
-    /// that we never write them, so it does not mind.
+    /// Renames the segment after its `first` sequence number and makes it active. This is safe while sled has it open:
+    /// sled uses the path only when opening and for blob files, which we never create.
     pub fn adopt(self, lane_dir: &Path, first: Seq, durable: bool) -> io::Result<Active> {
         let dir = lane_dir.join(dir_name(first));
         fs::rename(&self.dir, &dir)?;
@@ -130,12 +133,10 @@ impl Spare {
         Ok(Active { tree: None, db: self.db, in_tree: 0, trees: 0, bytes: 0, first, file })
     }
 
-    /// What it takes on disk.
     pub fn disk_bytes(&self) -> u64 {
         disk_bytes(&self.dir)
     }
 
-    /// Removes it.
     pub fn discard(self) {
         drop(self.db);
         remove(&self.dir);
@@ -143,27 +144,27 @@ impl Spare {
 }
 
 impl Active {
-    /// Sequence of the first event, and the store's name.
+    /// Returns the sequence number of the segment's first event.
     pub fn first(&self) -> Seq {
         self.first
     }
 
-    /// `block` belongs into the next store.
+    /// Returns whether `block` must go into a new segment.
     pub fn is_full_for(&self, block: &Packed, bytes_max: u64) -> bool {
         let tree_full = self.tree.is_none() || self.in_tree >= TREE_VALUES_MAX;
-        // The parts of an event stay together: one store always has a whole event or nothing of it.
+        // Never split an event's parts across segments.
         let starts = block.part.0 == 0;
         let by_trees = tree_full && self.trees >= TREES_MAX;
         let by_count = block.last + 1 - self.first > EVENTS_MAX;
         starts && self.bytes > 0 && (self.bytes + block.bytes.len() as u64 > bytes_max || by_trees || by_count)
     }
 
-    /// More than half of what it takes is used up: time to make the next one.
+    /// Returns whether more than half of the capacity is used, so that the next segment should be prepared.
     pub fn is_half_full(&self, bytes_max: u64) -> bool {
         self.bytes > bytes_max / 2 || self.trees > TREES_MAX / 2
     }
 
-    /// Hands a block to sled. It is on disk after [`Active::flush`].
+    /// Inserts a block into sled. It is durable only after [`ActiveSegment::flush`].
     pub fn insert(&mut self, block: &Packed) -> io::Result<()> {
         if self.tree.is_none() || self.in_tree >= TREE_VALUES_MAX {
             self.tree = Some(self.db.get()?.open_tree(block.key()).map_err(io_error)?);
@@ -178,26 +179,25 @@ impl Active {
         Ok(())
     }
 
-    /// Returns once everything inserted is on disk.
+    /// Blocks until all inserted blocks are on disk.
     pub fn flush(&self) -> io::Result<()> {
         self.db.flush()
     }
 
-    /// What it takes on disk.
     pub fn disk_bytes(&self) -> u64 {
         self.file.metadata().map_or(self.bytes, |m| m.len()) + OVERHEAD_BYTES
     }
 }
 
-/// What the store at `dir` takes on disk.
+/// Returns the disk space of the segment at `dir` in bytes, including its overhead.
 pub fn disk_bytes(dir: &Path) -> u64 {
     fs::metadata(dir.join(scan::FILE)).map_or(0, |m| m.len()) + OVERHEAD_BYTES
 }
 
-/// Prefix of a directory that is being removed; what a crash leaves of it goes at the next start.
+/// Name prefix of a directory that is being removed. The next startup deletes any that a crash leaves behind.
 pub const GONE: &str = "gone-";
 
-/// Removes a directory in one step as far as its name is concerned. `false`: it is still there.
+/// Removes a directory atomically by renaming it first. Returns `false` if it still exists under its name.
 pub fn remove(dir: &Path) -> bool {
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
     let gone = dir.with_file_name(format!("{GONE}{name}"));
@@ -207,7 +207,7 @@ pub fn remove(dir: &Path) -> bool {
     match fs::rename(dir, &gone) {
         Ok(()) => {
             if let Err(e) = fs::remove_dir_all(&gone) {
-                tracing::warn!(dir = %gone.display(), error = %e, "could not remove a drained store; it goes at the next start");
+                tracing::warn!(dir = %gone.display(), error = %e, "cannot remove a drained segment; the next startup will retry");
             }
             true
         }
@@ -215,17 +215,17 @@ pub fn remove(dir: &Path) -> bool {
     }
 }
 
-/// Removes a directory that nobody needs, at a start. `false`: it is still there, as where the disk has spoiled it. That must not keep the
-/// gateway from taking events and delivering what it has.
+/// Removes an unused directory at startup. Returns `false` on failure, for example after disk corruption, which must
+/// not keep the gateway from accepting and delivering events.
 pub fn clear(dir: &Path) -> bool {
     let gone = fs::remove_dir_all(dir);
     if let Err(e) = &gone {
-        tracing::warn!(dir = %dir.display(), error = %e, "cannot remove what is needed no more; tried again at the next start");
+        tracing::warn!(dir = %dir.display(), error = %e, "cannot remove an unused outbox directory; the next startup will retry");
     }
     gone.is_ok()
 }
 
-/// Proves through a real flush that sled's sync reaches our barrier.
+/// Verifies with a real flush that sled's sync goes through our sync barrier.
 pub fn prove_barrier(dir: &Path) -> io::Result<()> {
     let place = dir.join("self-test");
     let before = sync_barrier::counts();
@@ -241,27 +241,27 @@ pub fn prove_barrier(dir: &Path) -> io::Result<()> {
         Ok(spare) => spare.discard(),
         Err(e) => {
             let _ = fs::remove_dir_all(&place);
-            let message = format!("cannot write and sync in {}: {e}; events could not be kept there", place.display());
+            let message = format!("cannot write and sync in {}: {e}; events cannot be stored there", place.display());
             return Err(io::Error::new(e.kind(), message));
         }
     }
     if after.calls == before.calls {
         return Err(io::Error::other(
-            "sled's flush does not reach this program's sync barrier, so events would not survive a power cut; \
-             this is a defect of the build (the symbol sync_file_range is not ours). Use another build, or accept \
-             the risk with outbox.durability = \"os\"",
+            "sled's flush does not reach this program's sync barrier (the build does not override sync_file_range), \
+             so events would not survive a power cut; use another build, or accept the risk with outbox.durability = \
+             \"os\"",
         ));
     }
     Ok(())
 }
 
-/// Does `work` with sled, which asserts in places: a panic of it is an error.
+/// Runs `work` and converts a panic into an error, because sled panics on failed assertions.
 pub fn contained<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(work))
         .unwrap_or_else(|panic| Err(io::Error::other(format!("sled: {}", panic_message(panic.as_ref())))))
 }
 
-/// sled's error as the system's, so that its kind (disk full, …) is kept.
+/// Converts a sled error into an I/O error, preserving kinds such as a full disk.
 fn io_error(error: sled::Error) -> io::Error {
     match error {
         sled::Error::Io(e) => e,

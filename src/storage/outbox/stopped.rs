@@ -1,4 +1,4 @@
-//! The events of an outbox that no process uses: read, proven, and nothing changed.
+//! Reads and verifies the outbox of a stopped gateway without changing it.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -14,62 +14,61 @@ use super::{DIR, OpenError, ReadError, Seq, Stored, segment};
 use tidegate_common::event::record;
 use tidegate_common::sys::files::{DirLock, Holder};
 
-/// Bytes read at once.
+/// Bytes of events read from a segment per step.
 const READ_BYTES: usize = 256 * 1024;
 
-/// An outbox that no process uses.
+/// Read-only access to the outbox of a gateway that is not running.
 #[derive(Debug)]
 pub struct Stopped {
     dir: PathBuf,
     identity: Identity,
     codec: Codec,
-    /// `None`: the directory cannot be written, so nobody can use it.
+    /// Keeps other processes out. `None` on a read-only file system, where no gateway can run anyway.
     _lock: Option<DirLock>,
 }
 
-/// Which events of a lane.
+/// Selects the events that [`OfflineOutbox::read`] returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Which {
-    /// Those that are to be delivered.
+    /// Only the events that still have to be delivered.
     Waiting,
-    /// Also those that were delivered and have not been removed yet.
+    /// All events on disk, including delivered ones that have not been removed yet.
     All,
 }
 
-/// Events that should be there and cannot be read.
+/// A range of events that should be on disk but cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// They lie between these sequences.
+    /// The sequence range that contains the damaged events.
     pub gap: Gap,
-    /// So many.
+    /// Number of damaged events, which in a thinned segment is less than the range.
     pub events: u64,
-    /// What is wrong.
     pub why: String,
 }
 
-/// What was found when everything in a lane was read.
+/// The result of reading and verifying every event of a lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
-    /// Databases.
+    /// Number of segments (sled databases) in the lane.
     pub stores: u64,
-    /// Events that are whole, the delivered ones included.
+    /// Number of intact events, including delivered ones.
     pub events: u64,
-    /// Their bytes.
+    /// Total size of the intact events, in bytes.
     pub bytes: u64,
-    /// What the next start will enter into the ledger of losses.
+    /// Damage that the next startup will record in the loss log.
     pub damaged: Vec<Damage>,
-    /// What is in there already.
+    /// Number of events that the loss log already records.
     pub lost: u64,
 }
 
-/// The damage of a lane: each event once, and none that was delivered or given up.
+/// Collects the damaged ranges of a lane. Counts each event once, and ignores delivered and discarded events.
 struct Damaged {
     known: Cursor,
     places: Vec<Damage>,
 }
 
 impl Damaged {
-    /// What shows before the stores are read.
+    /// Starts with the damage that the lane scan found without reading the events.
     fn of(found: &Survey) -> Self {
         let mut damaged = Self { known: found.cursor(), places: Vec::new() };
         found.lost.iter().for_each(|(gap, why)| damaged.add(*gap, why));
@@ -83,22 +82,23 @@ impl Damaged {
         }
     }
 
-    /// What a store should have, and its `index` has not.
+    /// Adds the events that the segment's summary lists but its `index` lacks.
     fn compare(&mut self, first: Seq, seal: &Seal, index: &Index) {
         if seal.absent == 0 {
             let missing = index.missing(first..=seal.last);
-            return missing.into_iter().for_each(|gap| self.add(gap, "the blocks that held them are damaged"));
+            return missing.into_iter().for_each(|gap| self.add(gap, "the blocks that held the events are damaged"));
         }
-        // Which sequences a thinned store had nobody knows, but how many.
+        // For a thinned segment, only the number of missing events is known, not their sequence numbers.
         let there: u64 = index.heads().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
         let events = (seal.last - first + 1).saturating_sub(seal.absent + there);
-        let why = "blocks of a thinned store are damaged".to_owned();
+        let why = "blocks of a thinned segment are damaged".to_owned();
         self.places.extend((events > 0).then_some(Damage { gap: (first, seal.last), events, why }));
     }
 }
 
 impl Stopped {
-    /// Opens the outbox below `data_dir`, as long as the result lives for this process alone. `None`: there is none.
+    /// Opens the outbox under `data_dir` and locks it until the result is dropped. Returns `None` if there is no
+    /// outbox.
     pub fn open(data_dir: &Path, codec: Codec) -> Result<Option<Self>, OpenError> {
         let (dir, data) = (data_dir.join(DIR), data_dir.display());
         if !is_there(data_dir)? {
@@ -112,7 +112,7 @@ impl Stopped {
                     _ => "another process".to_owned(),
                 };
                 return Err(OpenError(format!(
-                    "{data} is in use by {who}: stop the gateway first (`tidegate outbox status` works while it runs)"
+                    "{data} is in use by {who}; stop the gateway first (`tidegate outbox status` works while it runs)"
                 )));
             }
             Err(e) if matches!(e.kind(), io::ErrorKind::ReadOnlyFilesystem) => None,
@@ -124,13 +124,13 @@ impl Stopped {
         Ok(identity.map(|identity| Self { dir, identity, codec, _lock: lock }))
     }
 
-    /// The lanes that were ever used, by name.
+    /// Returns the sorted names of all lanes that were ever used.
     pub fn lanes(&self) -> Vec<String> {
         lane_names(&self.dir)
     }
 
-    /// Calls `seen` with the events of `lane` from sequence `from` on, in order, until it wants no more. What is damaged is passed over,
-    /// and returned as far as it was not delivered.
+    /// Calls `seen` for each event of `lane` from sequence number `from` on, until it breaks. Skips damaged events, and
+    /// returns the undelivered ones among them.
     pub fn read(
         &self,
         lane: &str,
@@ -161,7 +161,7 @@ impl Stopped {
                 Err(e) if is_damage(&e) || e.kind() == io::ErrorKind::InvalidData => {
                     damaged.add((next, seal.last), &e.to_string());
                 }
-                // Somebody can mend it: a key that is not there, or no permission.
+                // The operator can fix other errors, such as a missing key or permission.
                 Err(e) => return Err(failed(e)),
             }
         }
@@ -169,7 +169,7 @@ impl Stopped {
         Ok(damaged.places)
     }
 
-    /// Reads all of a lane.
+    /// Reads and decodes every event of a lane, and reports any damage.
     pub fn verify(&self, lane: &str) -> Result<Verified, ReadError> {
         let failed = |e: io::Error| ReadError { lane: lane.to_owned(), reason: e.to_string() };
         let found = self.survey(lane).map_err(failed)?;
@@ -200,7 +200,8 @@ impl Stopped {
         Ok(out)
     }
 
-    /// What a start would find, and more: a store that was being filled a start sets aside whole if the disk cannot read a part of it.
+    /// Scans a lane as startup does, but also salvages an unsealed segment with unreadable pages. Startup would drop
+    /// that segment as a whole.
     fn survey(&self, lane: &str) -> io::Result<Survey> {
         let (dir, tag) = (self.dir.join(lane), self.identity.tag(lane));
         let mut found = survey(&dir, tag)?;

@@ -1,9 +1,10 @@
-//! The committer's side of the stores: fills the active one, moves on to the next, and starts anew after a failure.
+//! Writes commits to a lane's segments: fills the active segment, rotates it when full, and starts a new one after a
+//! failure.
 //!
-//! After any failure the store is never written again: when fdatasync fails, the kernel forgets which pages it
-//! could not write, and a later success says nothing about them. What was acknowledged lies before the failure
-//! and stays; the failed commit's events are passed over, because the next store is named after the last
-//! acknowledged event and a store ends where the next begins.
+//! A segment is never written again after a failure. When fdatasync fails, the kernel forgets which pages it could not
+//! write, so a later success proves nothing about them. Acknowledged events precede the failure and stay. The failed
+//! commit's events are ignored, because the next segment starts right after the last acknowledged event, and a segment
+//! ends where the next begins.
 
 use std::any::Any;
 use std::fs;
@@ -25,30 +26,30 @@ use super::wear::PAGE_BYTES;
 use super::{Seq, is_full};
 use tidegate_common::sys::tasks::panic_message;
 
-/// Name of the store that is prepared to be the next one.
+/// Directory name of the segment that is prepared to become the next active one.
 pub const SPARE: &str = "next";
 
-/// After a failure the disk is tried again at most this often.
+/// Minimum time after a failed commit before the disk is tried again.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// What sled adds to an append at most: a list of trees (128 names), two empty pages, headers.
+/// Maximum bytes that sled adds to an append: the list of trees (128 names), two empty pages and headers.
 const APPEND_OVERHEAD_BYTES: u64 = 4096;
 
-/// Why a commit was not made.
+/// The reason why a commit failed or an append was not admitted to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommitError {
-    /// No space.
+    /// The disk budget, the lane's limit or the file system is full.
     Full(String),
-    /// The sender's share is used up.
+    /// The sender has exceeded its fair share of the disk.
     OverShare(String),
-    /// The disk failed.
+    /// A write or sync failed for a reason other than a full disk.
     Disk(String),
 }
 
 impl CommitError {
     fn of(error: &io::Error) -> Self {
         match is_full(error) {
-            true => Self::Full(format!("{error}; make room on the disk")),
+            true => Self::Full(format!("{error}; free up disk space")),
             false => Self::Disk(error.to_string()),
         }
     }
@@ -59,18 +60,18 @@ impl CommitError {
     }
 }
 
-/// The stores as the committer sees them.
+/// Writes a lane's commits to its segments. Owned by the committer thread.
 pub struct Stores {
     lane: Arc<Lane>,
     active: Option<Active>,
-    /// Bytes of the budget that the active store takes.
+    /// Bytes already charged to the budget for a new active segment, before its first commit.
     counted: u64,
-    /// Bytes of the budget that this commit has reserved.
+    /// Bytes of the budget that are reserved for the current commit.
     reserved: u64,
     failed: Option<(CommitError, Instant)>,
 }
 
-/// What a commit put into one store.
+/// The events and bytes that one commit added to one segment.
 struct Filled {
     first: Seq,
     last: Seq,
@@ -79,12 +80,12 @@ struct Filled {
 }
 
 impl Stores {
-    /// No store is open yet; the first commit opens one.
+    /// Creates a writer without an active segment. The first commit opens one.
     pub fn new(lane: Arc<Lane>) -> Self {
         Self { lane, active: None, counted: 0, reserved: 0, failed: None }
     }
 
-    /// Reserves space for an append of so many bytes, to be followed by [`Stores::commit`].
+    /// Reserves disk space for an append of `bytes`. Must be followed by [`SegmentWriter::commit`].
     pub fn admit(&mut self, bytes: u64, sender: Option<&str>) -> Result<(), CommitError> {
         if bytes == 0 {
             return Ok(());
@@ -111,7 +112,7 @@ impl Stores {
                         lane = self.lane.name,
                         sender,
                         reason,
-                        "events of a sender are refused: its share of the disk is used up"
+                        "rejecting events from a sender that has used up its share of the disk"
                     );
                 }
                 Err(CommitError::OverShare(reason))
@@ -123,7 +124,7 @@ impl Stores {
         }
     }
 
-    /// Puts `blocks` on disk. Afterwards readers see them; after an error nobody ever does.
+    /// Writes and flushes `blocks`, then makes them visible to readers. After an error, no reader ever sees them.
     pub fn commit(&mut self, blocks: &[Packed], accepted_ms: i64, named: bool) -> Result<(), CommitError> {
         if blocks.is_empty() {
             self.settle();
@@ -139,7 +140,7 @@ impl Stores {
         }
     }
 
-    /// Turns the clockwork when nothing is appended: finds out whether a refusing lane could take events again.
+    /// Checks whether a lane that rejects events can accept them again. Called periodically while nothing is appended.
     pub fn idle(&mut self) {
         if self.lane.book().refusing.is_none() || self.admit(APPEND_OVERHEAD_BYTES, None).is_err() {
             return;
@@ -156,7 +157,7 @@ impl Stores {
         }
     }
 
-    /// Closes the active store: nothing more will come.
+    /// Closes the active segment and writes its summary.
     pub fn seal(&mut self) {
         if let Some(active) = self.active.take() {
             drop(active);
@@ -167,7 +168,7 @@ impl Stores {
 
     fn write(&mut self, blocks: &[Packed]) -> io::Result<Vec<Filled>> {
         let mut filled: Vec<Filled> = Vec::new();
-        let mut started = true; // a new entry in `filled` is due
+        let mut started = true; // whether `filled` needs a new entry
         for block in blocks {
             if self.active.as_ref().is_none_or(|a| a.is_full_for(block, self.lane.settings.store_bytes_max)) {
                 if let Some(full) = self.active.take() {
@@ -202,9 +203,9 @@ impl Stores {
         Ok(filled)
     }
 
-    /// Opens a store when there is none: at the start, and after a failure.
+    /// Opens a segment when none is active, which happens at startup and after a failure.
     fn open(&mut self, first: Seq) -> io::Result<()> {
-        // A store with this or a later name holds nothing that was acknowledged; left there, it would hide what follows.
+        // Segments that start at `first` or later hold no acknowledged events, and would hide the new ones.
         clear_from(&self.lane.settings.dir, first)?;
         self.open_next(first)
     }
@@ -217,7 +218,7 @@ impl Stores {
         }
         reserve(&self.lane, first + EVENTS_MAX)?;
         self.lane.begin_use()?;
-        // Locked until the spare has its own name: the keeper makes the next one in its place.
+        // Hold the lock until the segment is renamed, because maintenance creates the next one at the same path.
         let mut slot = self.lane.spare.lock().unwrap_or_else(PoisonError::into_inner);
         let spare = match slot.take() {
             Some(spare) => spare,
@@ -232,7 +233,7 @@ impl Stores {
         Ok(())
     }
 
-    /// Makes a finished commit visible.
+    /// Publishes a completed commit to the lane's state and wakes the readers.
     fn enter(&mut self, filled: &[Filled], blocks: &[Packed], accepted_ms: i64, named: bool) {
         let recent = recent(blocks, accepted_ms);
         let store_bytes_max = self.lane.settings.store_bytes_max;
@@ -252,9 +253,9 @@ impl Stores {
                 store.seal.newest_ms = accepted_ms;
                 store.seal.named |= named;
                 store.newest = Instant::now();
-                // The commit's reservation covers what the store has grown by; settle() gives back the rest.
+                // The commit's reservation covers the segment's growth; release_reservation() returns the rest.
                 let grown = entry.disk.saturating_sub(store.disk);
-                // The last page is written again with what comes next.
+                // A partly filled last page is written again by the next commit.
                 let pages = entry.disk.div_ceil(PAGE_BYTES) - store.disk.min(entry.disk) / PAGE_BYTES;
                 self.lane.meter.written_bytes.inc_by(pages * PAGE_BYTES);
                 store.disk += grown;
@@ -274,17 +275,17 @@ impl Stores {
         drop(book);
         self.failed = None;
         if let Err(e) = self.lane.write_mark(false) {
-            tracing::warn!(lane = self.lane.name, error = %e, "cannot write the lane's mark");
+            tracing::warn!(lane = self.lane.name, error = %e, "cannot write the lane's checkpoint");
         }
         self.lane.grew.notify_waiters();
     }
 
-    /// Gives back what was reserved and not used.
+    /// Returns the unused part of the commit's reservation to the budget.
     fn settle(&mut self) {
         self.lane.budget.release(std::mem::take(&mut self.reserved));
     }
 
-    /// A panic has left the commit in the middle: as after a failure of the disk, the store is never written again.
+    /// Abandons the active segment after a panic during a commit, just as after a disk failure.
     pub fn give_up(&mut self, panic: &(dyn Any + Send)) {
         self.fail(&io::Error::other(format!("the committer panicked: {}", panic_message(panic))));
     }
@@ -295,7 +296,7 @@ impl Stores {
             tracing::error!(
                 lane = self.lane.name,
                 reason = failure.reason(),
-                "commit failed; nothing of it is acknowledged"
+                "outbox commit failed; none of its events are acknowledged"
             );
         }
         let acknowledged = {
@@ -304,7 +305,7 @@ impl Stores {
             book.refusing = Some(failure.reason().to_owned());
             book.last
         };
-        // sled may wait for its own threads here; they have failed already.
+        // sled may wait for its own threads here, but they have already failed.
         drop(self.active.take());
         self.lane.drop_retired();
         if clear_from(&self.lane.settings.dir, acknowledged + 1).is_ok() {
@@ -317,7 +318,8 @@ impl Stores {
     }
 }
 
-/// Makes sure that sequences up to `through` are reserved, and well beyond, so that the next store finds it done.
+/// Durably reserves the sequence numbers up to `through`. Reserves an extra segment's worth, so that the next rotation
+/// needs no write.
 pub fn reserve(lane: &Lane, through: Seq) -> io::Result<()> {
     let mut reserved = lane.reserved.lock().unwrap_or_else(PoisonError::into_inner);
     if *reserved < through {
@@ -327,7 +329,7 @@ pub fn reserve(lane: &Lane, through: Seq) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes every store in `lane_dir` whose first sequence is `first` or later.
+/// Removes every segment in `lane_dir` whose first sequence number is `first` or later.
 fn clear_from(lane_dir: &Path, first: Seq) -> io::Result<()> {
     for entry in fs::read_dir(lane_dir)? {
         let entry = entry?;
@@ -339,7 +341,7 @@ fn clear_from(lane_dir: &Path, first: Seq) -> io::Result<()> {
     Ok(())
 }
 
-/// The blocks of a commit as readers want them: large events whole.
+/// Converts a commit's blocks for the cache, reassembling split events.
 fn recent(blocks: &[Packed], accepted_ms: i64) -> Vec<Recent> {
     let mut out = Vec::with_capacity(blocks.len());
     let mut whole = BytesMut::new();

@@ -1,4 +1,4 @@
-//! What a lane's directory holds: read before anything is written, by a start and by `tidegate outbox status` alike.
+//! Scans a lane's directory without changing it. Used by startup recovery and by `tidegate outbox status`.
 
 use std::fs;
 use std::io;
@@ -12,59 +12,59 @@ use super::notes::{Seal, read_ledger, read_reserve};
 use super::scan::{FILE, Index};
 use super::segment;
 
-/// A store that was found.
+/// A segment found in a lane's directory.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// Its first sequence.
     pub first: Seq,
-    /// What it holds; `None`: nothing that can be read.
+    /// The segment's summary, or `None` if no event in it is readable.
     pub seal: Option<Seal>,
-    /// The seal was there; it need not be written.
+    /// Whether the summary was read from disk rather than rebuilt.
     pub sealed: bool,
-    /// What it takes on disk.
     pub disk: u64,
 }
 
-/// What was found.
+/// The segments, positions and losses found in a lane's directory.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
-    /// The stores, oldest first.
+    /// The lane's segments, oldest first.
     pub stores: Vec<Found>,
-    /// The last sequence that may have been used: the next one is free.
+    /// The highest sequence number that may have been used. The next one is safe to assign.
     pub last: Seq,
-    /// Everything up to here is confirmed.
+    /// Sequence number up to which Pulsar has confirmed all events.
     pub confirmed: Seq,
-    /// Sequences that should be there and are not, with the reason; beyond what the ledger knows.
+    /// Missing sequence ranges that are not in the loss log yet, each with its reason.
     pub lost: Vec<(Gap, &'static str)>,
-    /// What the ledger says, and lines of its file that are damaged and do not count.
+    /// The lane's loss log, and the damaged lines of its file, which are ignored.
     pub ledger: (Ledger, Vec<String>),
-    /// Sequences are reserved up to here.
+    /// Highest sequence number that is reserved on disk.
     pub reserved: Seq,
-    /// The machine went down with the lane open.
+    /// Whether the machine went down while the lane was open.
     pub cut: bool,
-    /// What was acknowledged before that did not wait for the disk.
+    /// Whether the previous run acknowledged events without syncing them.
     pub lax: bool,
 }
 
 impl Survey {
-    /// The confirmed position, and what the ledger says of what lies beyond it.
+    /// Returns a cursor at the confirmed position, with the gaps from the loss log.
     pub fn cursor(&self) -> Cursor {
         let mut cursor = Cursor::at(self.confirmed);
         self.ledger.0.gaps().for_each(|gap| cursor.lose(gap));
         cursor
     }
 
-    /// The disk may lack the newest events without a trace, and Pulsar have them: whatever was reserved counts as used.
+    /// Treats all reserved sequence numbers as used and lost. The newest events may have vanished from disk without a
+    /// trace although Pulsar has them.
     pub fn doubt_end(&mut self) {
         if self.reserved > self.last {
-            let why = "the power was cut before the disk had them (outbox.durability = \"os\"), if there were any";
+            let why = "the power was cut, and any events in this range had not reached the disk (outbox.durability = \
+                 \"os\")";
             self.lost.push(((self.last + 1, self.reserved), why));
             self.last = self.reserved;
         }
     }
 }
 
-/// Looks at the lane in `dir`, whose blocks have `tag`, and changes nothing.
+/// Scans the lane in `dir`, whose blocks are marked with `tag`, without changing anything.
 pub fn survey(dir: &Path, tag: u64) -> io::Result<Survey> {
     let read = mark::MarkFile::peek(dir)?;
     let firsts = store_names(dir)?;
@@ -72,13 +72,13 @@ pub fn survey(dir: &Path, tag: u64) -> io::Result<Survey> {
     let exact = read.is_some_and(|r| r.exact);
     let reserved = read_reserve(dir).unwrap_or(0);
     let mut out = Survey { reserved, cut: !exact, lax: mark.lax, ..Survey::default() };
-    // The mark is on disk before the first sequence is reserved: without it, anything up to the reserve may be used.
+    // The checkpoint is on disk before any reservation. If it is missing, any reserved sequence number may be in use.
     let mut damaged = read.is_none() && (!firsts.is_empty() || out.reserved > 0);
     for (i, &first) in firsts.iter().enumerate() {
         let place = dir.join(segment::dir_name(first));
         let end = firsts.get(i + 1).map(|next| next - 1);
         let (found, whole) = look(&place, first, end, tag, mark.last)?;
-        // Stores before the newest are judged by the sequences they lack, below.
+        // Damage to older segments is detected below, by their missing sequence numbers.
         damaged |= !whole && end.is_none();
         out.stores.push(found);
     }
@@ -90,17 +90,17 @@ pub fn survey(dir: &Path, tag: u64) -> io::Result<Survey> {
     }
     out.confirmed = match read {
         Some(read) => read.mark.confirmed,
-        // Without a mark the oldest store tells: what came before it was drained.
+        // Without a checkpoint, assume that everything before the oldest segment was delivered.
         None => firsts.first().map_or(0, |first| first.saturating_sub(1)),
     };
     out.ledger = read_ledger(dir, out.last);
-    // What was entered as lost is not used again, also if the process ended before its mark said so.
+    // Never reuse sequence numbers in the loss log, even if the process stopped before updating the checkpoint.
     out.last = out.ledger.0.losses().iter().map(|loss| loss.last).fold(out.last, Seq::max);
     out.lost = find_lost(&out, mark.last, dir, tag);
     Ok(out)
 }
 
-/// The first sequences of all stores in `dir`, in order.
+/// Returns the sorted first sequence numbers of all segments in `dir`.
 pub fn store_names(dir: &Path) -> io::Result<Vec<Seq>> {
     let mut firsts = Vec::new();
     match fs::read_dir(dir) {
@@ -116,19 +116,19 @@ pub fn store_names(dir: &Path) -> io::Result<Vec<Seq>> {
     Ok(firsts)
 }
 
-/// What the store at `place` holds, and whether its file is as a store's file should be.
+/// Scans the segment at `place`, and also returns whether its file is intact.
 fn look(place: &Path, first: Seq, end: Option<Seq>, tag: u64, acknowledged: Seq) -> io::Result<(Found, bool)> {
     let disk = segment::disk_bytes(place);
     if let Some(seal) = Seal::read(place).filter(|s| s.last >= first && end.is_none_or(|end| s.last <= end)) {
         return Ok((Found { first, seal: Some(seal), sealed: true, disk }, true));
     }
     let nothing = Found { first, seal: None, sealed: false, disk };
-    // A store is given its name after its file was made: an empty file was cut.
+    // A segment is renamed only after its file was written, so an empty file was truncated.
     let has_file = fs::metadata(place.join(FILE)).is_ok_and(|m| m.len() > 0);
     let mut index = match Index::build(place, tag) {
         Ok(index) => index,
         Err(e) if is_damage(&e) => return Ok((nothing, false)),
-        Err(e) => return Err(io::Error::new(e.kind(), format!("the store {}: {e}", place.display()))),
+        Err(e) => return Err(io::Error::new(e.kind(), format!("cannot read the segment {}: {e}", place.display()))),
     };
     index.restrict(first..=end.unwrap_or(Seq::MAX));
     let last = end.unwrap_or_else(|| newest_end(&index, first, acknowledged));
@@ -144,17 +144,19 @@ fn look(place: &Path, first: Seq, end: Option<Seq>, tag: u64, acknowledged: Seq)
     Ok((Found { first, seal: Some(seal), sealed: false, disk }, has_file && whole))
 }
 
-/// The file itself is gone or broken. Anything else (no permission, too many open files) passes or is mended,
-/// and must not make a store that is whole count as lost.
+/// Returns whether `error` means that the file itself is missing or corrupt. Other errors (permissions, too many open
+/// files) are transient or fixable, and must not make an intact segment count as lost.
 pub fn is_damage(error: &io::Error) -> bool {
     const BROKEN: [i32; 3] = [libc::EIO, libc::EUCLEAN, libc::EBADMSG];
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::IsADirectory)
         || error.raw_os_error().is_some_and(|e| BROKEN.contains(&e))
 }
 
-/// Where the newest store ends: commits follow each other, so every commit but the last was acknowledged;
-/// the last counts if it is all there, and else only up to what is known to be acknowledged. A commit that began
-/// in the store before has only its end here; its beginning was on disk before this store got its name.
+/// Returns the last sequence number of the newest segment.
+///
+/// Commits are sequential, so all but the last were acknowledged. The last counts in full if it is complete, and
+/// otherwise only up to `acknowledged`. If it began in the previous segment, that part was on disk before this segment
+/// was renamed.
 fn newest_end(index: &Index, first: Seq, acknowledged: Seq) -> Seq {
     let newest_group = index.heads().map(|h| h.group).max();
     let Some((group_first, group_last)) = newest_group else { return acknowledged };
@@ -163,14 +165,14 @@ fn newest_end(index: &Index, first: Seq, acknowledged: Seq) -> Seq {
     if is_complete { group_last } else { floor }
 }
 
-/// Sequences that are in no store, not confirmed, and not in the ledger.
+/// Returns the sequence ranges that are unconfirmed, but in neither a segment nor the loss log.
 fn find_lost(survey: &Survey, acknowledged: Seq, dir: &Path, tag: u64) -> Vec<(Gap, &'static str)> {
     let mut lost = Vec::new();
     let mut next = survey.confirmed + 1;
     for store in &survey.stores {
         let Some(seal) = &store.seal else { continue };
         if store.first > next {
-            lost.push(((next, store.first - 1), "the store that held them is damaged or missing"));
+            lost.push(((next, store.first - 1), "the segment that held the events is damaged or missing"));
         }
         if !store.sealed
             && seal.last >= next
@@ -178,16 +180,17 @@ fn find_lost(survey: &Survey, acknowledged: Seq, dir: &Path, tag: u64) -> Vec<(G
         {
             index.restrict(store.first..=seal.last);
             let holes = index.missing(next.max(store.first)..=seal.last);
-            lost.extend(holes.into_iter().map(|gap| (gap, "the blocks that held them are damaged")));
+            lost.extend(holes.into_iter().map(|gap| (gap, "the blocks that held the events are damaged")));
         }
         next = next.max(seal.last + 1);
     }
     if acknowledged >= next {
-        lost.push(((next, acknowledged), "they were acknowledged and the disk does not have them any more"));
+        lost.push(((next, acknowledged), "the events were acknowledged but are no longer on disk"));
         next = acknowledged + 1;
     }
     if survey.last >= next {
-        lost.push(((next, survey.last), "the newest store is damaged and may have held them; they are not used again"));
+        lost.push(((next, survey.last), "the newest segment is damaged and may have held events with these sequence numbers, which will not be \
+             reused"));
     }
     let known = survey.cursor();
     lost.into_iter().flat_map(|(gap, why)| known.unknown(gap).into_iter().map(move |gap| (gap, why))).collect()

@@ -1,6 +1,6 @@
-//! An outbox for other modules' tests: in a temporary directory, without waiting for the disk.
+//! Provides outboxes for the tests of other modules, in a temporary directory and without syncing.
 
-#![allow(clippy::unwrap_used)] // for tests
+#![allow(clippy::unwrap_used)] // test support code
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -20,7 +20,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{Durability, Lane};
 
-/// A configuration with these lanes whose data lies in a new temporary directory.
+/// Returns a configuration with `lanes` and a new temporary data directory.
 pub fn config(lanes: &[&str]) -> (TempDir, EdgeConfig) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = EdgeConfig::default();
@@ -30,12 +30,11 @@ pub fn config(lanes: &[&str]) -> (TempDir, EdgeConfig) {
     (dir, config)
 }
 
-/// Opens the outbox of `config`.
 pub fn open(config: &EdgeConfig) -> Outbox {
     Outbox::open(config, &Clock::system(), &Metrics::default()).unwrap()
 }
 
-/// A lane whose disk hangs: appends are answered when the test says so.
+/// A lane that simulates a hung disk. Appends complete only when the test calls [`HungLane::complete_appends`].
 pub struct Hung {
     lane: Arc<lane::Lane>,
     fingerprints: Fingerprints,
@@ -71,7 +70,7 @@ impl Hung {
         Writer::new(self.lane.clone(), self.fingerprints.clone())
     }
 
-    /// Answers what waits; how many events each append had. Waits a second if there is none.
+    /// Completes the queued appends and returns the event count of each. Waits up to a second if none is queued.
     pub fn answer(&self) -> Vec<usize> {
         let group = self.lane.queue.take(None).unwrap_or_default();
         let answer = |append: super::commit::Append| {

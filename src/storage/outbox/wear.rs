@@ -1,4 +1,4 @@
-//! What the outbox costs the disk that it lies on: flash wears out by what is written to it.
+//! Measures how much the outbox writes to its disk, because writes wear out flash storage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,38 +12,39 @@ use super::meter::Meters;
 use super::{DIR, notes};
 use tidegate_common::sys::machine;
 
-/// What of a file is written at once at least.
+/// Size in bytes of a file system page, the smallest unit that is written.
 pub const PAGE_BYTES: u64 = 4096;
 
-/// The last run's numbers, for whoever asks while the gateway is stopped.
+/// Name of the file with the last run's statistics, which is read while the gateway is stopped.
 const FILE: &str = "wear";
 
-/// How often the disk is asked, and how often the numbers are written down.
+/// Interval between reads of the disk's write counter.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 const NOTE_EVERY: Duration = Duration::from_secs(3600);
 
-/// A 32-bit kernel counts a disk's sectors of 512 bytes in 32 bits, and begins again after so many bytes (`struct disk_stats`).
+/// Bytes after which the disk's write counter wraps around. A 32-bit kernel counts 512-byte sectors in 32 bits (`struct
+/// disk_stats`).
 const COUNTED_BYTES_MAX: u64 = 512 << 32;
 
-/// What comes to a day is told from this time on.
+/// Minimum uptime in seconds before per-day rates are reported.
 const SECONDS_MIN: u64 = 60;
 
-/// What was written since the gateway started.
+/// Disk write statistics since the gateway started.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Wear {
-    /// How long ago that is.
+    /// Length of the measured period, in seconds.
     pub seconds: u64,
-    /// Bytes of the events that came meanwhile.
+    /// Bytes of the events that were stored in this period.
     pub events_bytes: u64,
-    /// Bytes that the outbox wrote, in whole pages. The file system's own accounts come on top.
+    /// Bytes that the outbox wrote, in whole pages. File system metadata is not included.
     pub written_bytes: u64,
-    /// The second in the first.
+    /// Write amplification: `written_bytes` divided by `events_bytes`.
     pub amplification: Option<f64>,
-    /// What the outbox writes a day.
+    /// `written_bytes`, extrapolated to one day.
     pub written_bytes_per_day: Option<u64>,
-    /// All that the disk wrote, for whatever program; nothing where the system does not tell.
+    /// Bytes that all programs wrote to the disk, or `None` if the system does not report it.
     pub disk_written_bytes: Option<u64>,
-    /// The same for a day.
+    /// `disk_written_bytes`, extrapolated to one day.
     pub disk_written_bytes_per_day: Option<u64>,
 }
 
@@ -53,7 +54,7 @@ impl Wear {
             let bytes = u128::from(bytes) * 86_400 / u128::from(seconds.max(1));
             u64::try_from(bytes).ok().filter(|_| seconds >= SECONDS_MIN)
         };
-        // Two digits after the point say all there is to it.
+        // Round to two decimal places.
         let ratio = (written_bytes as f64 / events_bytes as f64 * 100.0).round() / 100.0;
         Self {
             seconds,
@@ -66,13 +67,13 @@ impl Wear {
         }
     }
 
-    /// Of the last run of the gateway whose data lie in `data_dir`.
+    /// Reads the statistics that the gateway's last run saved in `data_dir`.
     pub fn of_last_run(data_dir: &Path) -> Option<Self> {
         notes::unframe(&fs::read(data_dir.join(DIR).join(FILE)).ok()?)
     }
 }
 
-/// Takes the numbers of a run.
+/// Measures the disk writes of the outbox during one run of the gateway.
 #[derive(Debug)]
 pub struct Scale {
     dir: PathBuf,
@@ -80,19 +81,19 @@ pub struct Scale {
     disk: Option<Mutex<Disk>>,
 }
 
-/// What the disk has written since the beginning.
+/// Accumulates the bytes written to the disk from the kernel's wrapping counter.
 #[derive(Debug)]
 struct Disk {
-    /// What the system said last.
+    /// The kernel counter's last value, in bytes.
     told: u64,
     written: u64,
 }
 
 impl Disk {
-    /// The system says `told` now.
+    /// Adds the increase of the kernel counter, whose value is now `told`, and returns the total.
     fn count(&mut self, told: u64) -> u64 {
         let anew = (told + COUNTED_BYTES_MAX).checked_sub(self.told);
-        // It is asked often. More than half would be another disk's counter.
+        // The counter is read often, so a jump of over half its range means another disk rather than a wraparound.
         let anew = anew.filter(|more| *more < COUNTED_BYTES_MAX / 2);
         self.written += told.checked_sub(self.told).or(anew).unwrap_or(0);
         self.told = told;
@@ -100,7 +101,7 @@ impl Disk {
     }
 }
 
-/// When the keeper last did what it does now and then.
+/// The times at which maintenance last sampled and saved the wear statistics.
 #[derive(Debug)]
 pub struct Turns {
     looked: Instant,
@@ -109,13 +110,13 @@ pub struct Turns {
 }
 
 impl Scale {
-    /// Begins now, for the outbox in `dir`.
+    /// Starts measuring the outbox in `dir`.
     pub fn new(dir: PathBuf) -> Self {
         let disk = machine::disk_written_bytes(&dir).map(|told| Mutex::new(Disk { told, written: 0 }));
         Self { dir, begun: Instant::now(), disk }
     }
 
-    /// What it has come to.
+    /// Returns the write statistics since the start.
     pub fn read(&self, lanes: &[Arc<Lane>]) -> Wear {
         let sum = |of: fn(&Lane) -> u64| lanes.iter().map(|lane| of(lane)).sum();
         let events = sum(|lane| lane.meter.committed_bytes.get());
@@ -128,20 +129,19 @@ impl Scale {
         Some(disk.count(machine::disk_written_bytes(&self.dir)?))
     }
 
-    /// Writes the numbers down.
+    /// Saves the current statistics to the wear file.
     pub fn note(&self, lanes: &[Arc<Lane>]) {
-        // Not synced: they are worth less than what that would cost the disk.
+        // Not synced, because the statistics are not worth the extra wear.
         if let Err(e) = fs::write(self.dir.join(FILE), notes::frame(&self.read(lanes))) {
-            tracing::debug!(error = %e, "cannot write down what was written to the disk");
+            tracing::debug!(error = %e, "cannot save the disk wear statistics");
         }
     }
 
-    /// The keeper begins.
     pub fn turns(&self) -> Turns {
         Turns { looked: self.begun, noted: self.begun, seen: 0 }
     }
 
-    /// Does what is due.
+    /// Updates the disk write metric and saves the statistics, each when it is due.
     pub fn turn(&self, turns: &mut Turns, lanes: &[Arc<Lane>], meters: &Meters) {
         if turns.looked.elapsed() < LOOK_EVERY {
             return;

@@ -1,7 +1,7 @@
-//! Which events were seen lately, so that one that a sender repeats gets the first answer again. [pure]
+//! Remembers recent events, so that a sender who repeats one gets the original reply. [pure]
 //!
-//! Bounded by time and by number: at more than [`ENTRIES_MAX`] identified events per window the window shrinks, first for those who
-//! send the most: nobody can make the gateway forget the events of others.
+//! The window is limited by time and by [`ENTRIES_MAX`]. When it is full, it shrinks first for the senders with the
+//! most entries. One sender therefore cannot push out the events of others.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, Hash, Hasher, RandomState};
@@ -10,21 +10,23 @@ use std::time::Duration;
 use super::Seq;
 use tidegate_common::event::content::Content;
 
-/// Most events remembered per lane. One takes about 80 bytes, so this is about 10 MB when full;
-/// in the default window of 10 minutes it is 218 identified events a second. An event that was stored before the last start takes two entries.
+/// Maximum number of events remembered per lane. At about 80 bytes each, that is about 10 MB.
+///
+/// It covers 218 events with IDs per second in the default window of 10 minutes. An event stored before the last start
+/// takes two entries.
 pub const ENTRIES_MAX: usize = 131_072;
 
-/// Bytes of stored events read at once when the window is made again after a start.
+/// Bytes of stored events read per step while the window is rebuilt at startup.
 pub const READ_BYTES: usize = 256 * 1024;
 
-/// A sender that has more than this part of the window is forgotten first.
+/// A sender with more than a quarter of the window's entries is evicted first.
 const SHARES: usize = 4;
 
-/// Tells senders apart. By default it is nobody in particular.
+/// A hash of a sender's name. The default value stands for no particular sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Sender(u32);
 
-/// 128 bits made of an event's name or content; with them, and of no account for that, who sent it.
+/// A 128-bit hash of an event's ID or content. It also carries the sender, which comparisons ignore.
 #[derive(Clone, Copy, Debug)]
 pub struct Fingerprint {
     name: [u64; 2],
@@ -46,38 +48,38 @@ impl Hash for Fingerprint {
 }
 
 impl Fingerprint {
-    /// The same, sent by `sender`.
+    /// Returns this fingerprint attributed to `sender`.
     #[must_use]
     pub fn by(self, sender: Sender) -> Self {
         Self { sender, ..self }
     }
 }
 
-/// Makes fingerprints. Keyed at random, so that no sender can find two ids that collide; the fingerprints are
-/// therefore never stored, but made again from the stored events.
+/// Computes event fingerprints with random keys, so that senders cannot craft collisions. Fingerprints are therefore
+/// never stored, but recomputed from the stored events.
 #[derive(Clone, Debug, Default)]
 pub struct Fingerprints([RandomState; 2]);
 
 impl Fingerprints {
-    /// Returns the fingerprint of an event in the window. Its key belongs to the content: any sender may write any source and id, and
-    /// with those of another device's next events it would keep these out.
+    /// Returns an event's fingerprint for the window. It includes the event's key, because otherwise a sender could
+    /// suppress another device's next events by using their source and ID.
     pub fn of_event(&self, content: &Content<'_>) -> Fingerprint {
         let [mut whole, mut name] = self.0.each_ref().map(BuildHasher::build_hasher);
         content.feed(|part| whole.write(part));
-        // Half of it for the data, which may have megabytes: among events of one id 64 bits are enough.
+        // Only one half covers the data, which may be megabytes. Among events with the same ID, 64 bits are enough.
         name.write_u64(whole.finish());
         content.name().iter().for_each(|text| name.write(text.as_bytes()));
         Fingerprint { name: [whole.finish(), name.finish()], sender: Sender::default() }
     }
 
-    /// The fingerprint of source and id.
+    /// Returns the fingerprint of an event's source and ID.
     pub fn of(&self, source: &str, id: &str) -> Fingerprint {
         self.make(&[source, id])
     }
 
-    /// Whoever is called `name`.
+    /// Returns the [`Sender`] hash of `name`.
     pub fn sender(&self, name: &str) -> Sender {
-        #[allow(clippy::cast_possible_truncation)] // a hash
+        #[allow(clippy::cast_possible_truncation)] // truncating a hash is fine
         Sender(self.0[0].hash_one(name) as u32)
     }
 
@@ -94,8 +96,10 @@ impl Fingerprints {
     }
 }
 
-/// Names of the events that were stored last before a start, without their keys: who asks has nothing else of a QoS 2 message. Its
-/// name begins with a random number that no client is told, so nobody can use up another's.
+/// The IDs of the events that were stored last before this start.
+///
+/// Event keys are not included, because the ID is all that is known of a repeated QoS 2 message. Such an ID starts with
+/// a random number that clients never see, so one client cannot block another's.
 #[derive(Debug, Default)]
 pub struct Recalled {
     fingerprints: Fingerprints,
@@ -103,35 +107,36 @@ pub struct Recalled {
 }
 
 impl Recalled {
-    /// These, made with these keys.
+    /// Creates the set from `names`, which must have been computed by `fingerprints`.
     pub fn new(fingerprints: Fingerprints, names: impl IntoIterator<Item = Fingerprint>) -> Self {
         Self { fingerprints, names: names.into_iter().collect() }
     }
 
-    /// Whether this event is one of them. `false`: nobody knows.
+    /// Returns whether the event is known to be stored. `false` means unknown, not absent.
     pub fn has(&self, source: &str, id: &str) -> bool {
         self.names.contains(&self.fingerprints.of(source, id))
     }
 }
 
-/// Events seen, and the sequence each was stored under. Time is any count of milliseconds that never goes back.
+/// Maps the fingerprints of recent events to their sequence numbers. Times can come from any monotonic millisecond
+/// counter.
 #[derive(Debug)]
 pub struct Window {
     span_ms: i64,
     entries_max: usize,
     seen: HashMap<Fingerprint, Seq>,
-    /// When they were stored, and in which order.
+    /// Each entry's time and fingerprint, keyed by insertion index.
     order: BTreeMap<u64, (i64, Fingerprint)>,
-    /// How many have ever been in `order`.
+    /// The next insertion index for `order`.
     count: u64,
-    /// The places of each sender's events in `order`.
+    /// The insertion indexes of each sender's entries, oldest first.
     held: HashMap<Sender, VecDeque<u64>>,
-    /// Senders that have more than their share: only a few can.
+    /// The few senders that exceed their share of the window.
     greedy: Vec<Sender>,
 }
 
 impl Window {
-    /// An empty window; a `span` of zero remembers nothing.
+    /// Creates an empty window. A `span` of zero disables deduplication.
     pub fn new(span: Duration, entries_max: usize) -> Self {
         let span_ms = i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
         Self {
@@ -145,12 +150,12 @@ impl Window {
         }
     }
 
-    /// The sequence under which this event was stored, if it was within the window.
+    /// Returns the sequence number under which `event` was stored, if it is in the window.
     pub fn get(&self, event: Fingerprint) -> Option<Seq> {
         self.seen.get(&event).copied()
     }
 
-    /// Remembers that `event` was stored as `seq` at `now_ms`. The first one stays.
+    /// Records that `event` was stored as `seq` at `now_ms`. An existing entry is kept.
     pub fn insert(&mut self, event: Fingerprint, seq: Seq, now_ms: i64) {
         if self.span_ms == 0 || self.seen.contains_key(&event) {
             return;
@@ -168,7 +173,7 @@ impl Window {
         self.count += 1;
     }
 
-    /// Forgets what was stored longer ago than the window.
+    /// Removes the entries that are older than the window.
     pub fn expire(&mut self, now_ms: i64) {
         while let Some((_, &(then, event))) = self.order.first_key_value()
             && now_ms.saturating_sub(then) >= self.span_ms
@@ -177,7 +182,7 @@ impl Window {
         }
     }
 
-    /// Forgets the oldest event of who has the most, if that is more than a share, else the oldest of all.
+    /// Evicts the oldest entry of the largest sender over its share, or else the oldest entry overall.
     fn make_room(&mut self) {
         let most = self.greedy.iter().max_by_key(|sender| self.held.get(*sender).map_or(0, VecDeque::len));
         let oldest = || self.order.first_key_value().map(|(_, (_, event))| event.sender);
@@ -200,11 +205,11 @@ impl Window {
     }
 }
 
-/// Times before this are not of a clock that was ever set (2024-01-01).
+/// 2024-01-01 in Unix milliseconds. An earlier time means that the wall clock was not set.
 const CLOCK_SET_MS: i64 = 1_704_067_200_000;
 
-/// How long ago something happened, by a wall clock that may have stood at 1970 then or now: what cannot be
-/// told counts as just now, for remembering too long repeats an answer, and forgetting too early an event.
+/// Returns the age of `then_ms`, or 0 if the wall clock was unset at either time. Remembering an event too long only
+/// repeats a reply, but forgetting it too early stores a duplicate.
 pub fn age_ms(then_ms: i64, now_ms: i64) -> i64 {
     if then_ms < CLOCK_SET_MS || now_ms < CLOCK_SET_MS { 0 } else { now_ms.saturating_sub(then_ms).max(0) }
 }
@@ -256,7 +261,7 @@ mod tests {
         }
         assert_eq!(window.seen.len(), 1000);
         assert!((49_500..50_000).all(|n| window.get(event("bad", n)) == Some(n)), "he has what is left");
-        // Alone again, and all of it ends with its time.
+        // The flood's entries expire first, and the rest at the end of their window.
         window.expire(99);
         assert_eq!(window.seen.len(), 1000);
         window.expire(100);
@@ -267,7 +272,7 @@ mod tests {
     fn the_newest_events_are_recognised_where_several_send_as_much_as_each_other() {
         let f = Fingerprints::default();
         let mut window = Window::new(SPAN, 1000);
-        // Now this one, now that one: a fixed random sequence (Knuth's MMIX).
+        // Picks senders from a fixed pseudorandom sequence (Knuth's MMIX generator).
         let senders = std::iter::successors(Some(0_u64), |x| {
             Some(x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407))
         });
@@ -283,7 +288,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against the obvious model: a list of everything that ever happened.
+        /// Compares the window with a plain list of all past events.
         #[test]
         fn the_window_is_what_it_says(steps in proptest::collection::vec((0..40i64, 0..12u8), 0..200), max in 1..20usize) {
             let f = Fingerprints::default();

@@ -1,4 +1,4 @@
-//! The way in for one lane: events become an append, which waits for the disk.
+//! Encodes events into batches and queues them for a lane's committer.
 
 use std::future::Future;
 use std::mem::take;
@@ -17,13 +17,13 @@ use tidegate_common::event::content::Content;
 use tidegate_common::event::{Event, record};
 use tidegate_common::observe::spans::{self, Span};
 
-/// The way in for one lane. Cheap to clone.
+/// Appends events to one lane of the outbox. Cheap to clone.
 #[derive(Clone)]
 pub struct Writer {
     pub(super) lane: Arc<Lane>,
     fingerprints: Fingerprints,
     sender: Sender,
-    /// The sender's name; `None`: the gateway itself, which has no share of the disk.
+    /// The sender's name, or `None` for the gateway itself, to which no fair share applies.
     sender_name: Option<Arc<str>>,
 }
 
@@ -32,25 +32,25 @@ impl Writer {
         Self { lane, fingerprints, sender: Sender::default(), sender_name: None }
     }
 
-    /// The same for events of one sender: whoever sends the most is the first whose repeated events are not recognised, and whoever
-    /// holds the most disk space the first that gets no more.
+    /// Returns a writer that attributes its events to the sender `name`. The busiest sender is the first to lose
+    /// deduplication entries and to be denied disk space.
     #[must_use]
     pub fn sent_by(&self, name: &str) -> Self {
         Self { sender: self.fingerprints.sender(name), sender_name: Some(name.into()), ..self.clone() }
     }
 
-    /// The lane's name.
     pub fn lane(&self) -> &str {
         &self.lane.name
     }
 
-    /// Puts all of `events` on disk or none. They must have passed [`Event::check`].
-    /// Dropping the future does not undo the append: the events may still be stored.
+    /// Stores all of `events` or none. They must have passed [`Event::check`].
+    ///
+    /// Dropping the future does not cancel the append, so the events may still be stored.
     pub async fn append(&self, events: Vec<Event>) -> Result<Durable, AppendError> {
         self.put(None, events).await
     }
 
-    /// The same for events whose sender began at `begun`: what their traces are to say.
+    /// Appends events like [`OutboxWriter::append`], with trace spans that start at `begun`.
     pub async fn append_since(&self, begun: Instant, events: Vec<Event>) -> Result<Durable, AppendError> {
         self.put(Some(begun), events).await
     }
@@ -67,7 +67,7 @@ impl Writer {
         batch.submit()?.await
     }
 
-    /// An append that is still to be filled.
+    /// Returns an empty batch for this lane.
     pub fn batch(&self) -> Batch {
         Batch {
             writer: self.clone(),
@@ -79,26 +79,26 @@ impl Writer {
         }
     }
 
-    /// What was handed over waits no longer for others to share its commit (`outbox.commit_wait`).
+    /// Commits the queued appends now, without waiting out `outbox.commit_wait`.
     pub fn hurry(&self) {
         self.lane.queue.hurry();
     }
 
-    /// Largest record that the lane takes.
+    /// Returns the maximum size of an encoded event, in bytes.
     pub fn record_bytes_max(&self) -> u64 {
         self.lane.settings.record_bytes_max
     }
 }
 
-/// Events of one append, all or none of which will be stored, encoded as they come.
+/// Encoded events that will be appended to a lane atomically.
 pub struct Batch {
     writer: Writer,
     records: Vec<u8>,
     ends: Vec<usize>,
     names: Vec<Option<Fingerprint>>,
-    /// Of events whose traces are recorded: they end when the disk has answered.
+    /// Spans of the traced events. They end when the commit completes.
     spans: Vec<Span>,
-    /// When the sender began; `None`: with each event.
+    /// Start time of the spans, or `None` to start each one when its event is added.
     begun: Option<Instant>,
 }
 
@@ -109,12 +109,11 @@ impl std::fmt::Debug for Batch {
 }
 
 impl Batch {
-    /// The lane's name.
     pub fn lane(&self) -> &str {
         self.writer.lane()
     }
 
-    /// Adds an event, which must have passed [`Event::check`]; one that is too large is left out.
+    /// Adds an event, which must have passed [`Event::check`]. If it is too large, the batch stays unchanged.
     pub fn push(&mut self, event: &Event) -> Result<(), AppendError> {
         let bytes = record::encoded_len(event);
         let max = self.writer.lane.settings.record_bytes_max;
@@ -133,7 +132,7 @@ impl Batch {
         Ok(())
     }
 
-    /// Adds an event as it was stored before, under a new sequence: it is no repetition, whoever named it.
+    /// Adds a previously stored record. It gets a new sequence number and bypasses deduplication.
     pub(super) fn push_again(&mut self, record: &[u8]) -> Result<(), AppendError> {
         let (bytes, max) = (record.len(), self.writer.lane.settings.record_bytes_max);
         if bytes as u64 > max {
@@ -145,8 +144,8 @@ impl Batch {
         Ok(())
     }
 
-    /// Puts other versions of events into their places, which come in ascending order. One that is too large, or has no place
-    /// here, changes nothing.
+    /// Replaces the events at the given indexes, which must be ascending. Ignores replacements that are too large or
+    /// out of range.
     pub fn replace<'e>(&mut self, events: impl IntoIterator<Item = (usize, &'e Event)>) {
         let max = self.writer.lane.settings.record_bytes_max;
         let fits = |event: &&Event| record::encoded_len(event) as u64 <= max;
@@ -163,38 +162,35 @@ impl Batch {
         }
     }
 
-    /// Another batch for the same lane, without events.
+    /// Returns a new, empty batch for the same lane and sender.
     pub fn emptied(&self) -> Self {
         self.writer.batch()
     }
 
-    /// How many events.
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// Their bytes, as stored.
+    /// Returns the encoded size of the batch's events, in bytes.
     pub fn bytes(&self) -> usize {
         self.records.len()
     }
 
-    /// Hands the events to the disk, which empties the batch; the receipt comes later. When the queue is full or closed the
-    /// events stay here, to be tried again or not. Must not be empty.
+    /// Queues the events for commit and empties the batch, which must not be empty. If the queue is full or closed, the
+    /// events stay in the batch for a retry.
     pub fn submit(&mut self) -> Result<Receipt, AppendError> {
         self.hand_over(None)
     }
 
-    /// The same for one of several that a sender hands over without waiting for the answers.
+    /// Submits the batch as one of several pipelined appends, which fail together after the first rejection.
     pub fn submit_in(&mut self, place: &Place) -> Result<Receipt, AppendError> {
         self.hand_over(Some(place.clone()))
     }
 
-    /// See [`Writer::hurry`].
     pub fn hurry(&self) {
         self.writer.hurry();
     }
@@ -217,7 +213,7 @@ impl Batch {
     }
 }
 
-/// What will be known once the disk has answered. Dropping it does not undo the append.
+/// A future that resolves once the append is committed or rejected. Dropping it does not cancel the append.
 pub struct Receipt {
     answered: oneshot::Receiver<Result<Durable, AppendError>>,
     lane: Arc<Lane>,
@@ -229,9 +225,9 @@ impl Future for Receipt {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let answer = ready!(Pin::new(&mut self.answered).poll(cx));
-        // The committer answers everything it takes; without an answer it has panicked.
+        // The committer replies to every append, so a dropped channel means that it panicked.
         let answer = answer.unwrap_or_else(|_| {
-            let reason = "the commit ended unexpectedly, and the log says why; the events may still be stored".into();
+            let reason = "the commit ended unexpectedly (see the log); the events may still have been stored".into();
             Err(AppendError::Disk { lane: self.lane.name.clone(), reason })
         });
         for span in take(&mut self.spans) {
@@ -258,7 +254,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Whichever events are replaced: those are others, the rest are as they were, all in their places.
+        /// Replacing any subset of events leaves the others unchanged and preserves the order.
         #[test]
         fn replaced_events_stand_where_the_others_stood(replaced in prop::collection::vec(any::<bool>(), 1..20), bytes in 0_usize..50) {
             let hung = Hung::new("a");

@@ -1,7 +1,7 @@
-//! Keys, their values and revisions: what a write may do, and what is left after it. [pure]
+//! Implements the key-value store's transactions, revisions and limits. [pure]
 //!
-//! Every value that is set gets a revision that no value of any key has had before: it is the ETag that programs see. A key
-//! that is removed and set again is therefore never taken for what it was.
+//! Every stored value gets a revision that no value of any key has had before. Programs see it as the ETag. A key that
+//! is deleted and set again can therefore never match an old ETag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -16,153 +16,145 @@ use crate::journal::time_line::Reading;
 use crate::persisted::Recorded;
 use tidegate_common::sys::fair_share::FairShare;
 
-/// What a key counts beside its names and its value: about what the maps and the record on disk need for it.
+/// Bytes charged per key in addition to its names and value. Approximates the overhead in memory and in the journal.
 pub const KEY_BYTES: u64 = 256;
 
-/// Share of all keys, and of all bytes, that one credential may use.
+/// The fair share of the key and byte limits that one credential may use.
 const SHARE: FairShare = FairShare(3);
 
-/// Expired keys that one step removes; the next one goes on. Nobody sees them meanwhile.
+/// Maximum number of expired keys removed per sweep. The rest stay invisible until the next one.
 const SWEEP_MAX: usize = 1000;
 
-/// Where a value is: a program's, in one of its stores, under a name.
+/// The full key of a value: program, store and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
-    /// Whose: the name of the credential.
+    /// The name of the credential that owns the value.
     pub app: Arc<str>,
-    /// The store.
     pub store: Arc<str>,
-    /// The name in it.
     pub name: Arc<str>,
 }
 
-/// What a key holds.
+/// A stored value with its revision and expiry time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// As they were sent.
     pub bytes: Bytes,
-    /// Grows with every value that is set anywhere.
+    /// A number that increases with every write to any key.
     pub revision: u64,
-    /// When it is there no more.
+    /// The time on the timeline at which the value expires, if any.
     pub expires: Option<Millis>,
 }
 
-/// What must hold for a write to be done.
+/// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// Nothing: the last write wins.
+    /// No precondition: the last write wins.
     Always,
-    /// The key is not there.
+    /// The key must not exist.
     Absent,
-    /// The key holds the value of this revision.
+    /// The key's value must have this revision.
     Revision(u64),
 }
 
-/// What to do with a key.
+/// The change that a write makes to its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Hold this from now on, for so long if a time is given.
+    /// Sets the value, with an optional time to live.
     Set(Bytes, Option<Millis>),
-    /// Be there no more.
     Delete,
 }
 
-/// One step of a transaction.
+/// A conditional write to one key, as part of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// Of what.
     pub key: Key,
-    /// Only if.
     pub condition: Condition,
-    /// What.
     pub action: Action,
 }
 
-/// How much is taken.
+/// Size limits of the key-value store.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// `state.max_keys`
+    /// Maximum number of keys (`state.max_keys`).
     pub keys_max: usize,
-    /// `state.max_value`
+    /// Maximum size of one value in bytes (`state.max_value`).
     pub value_bytes_max: u64,
-    /// `state.max_bytes`
+    /// Maximum total size of all keys and values in bytes (`state.max_bytes`).
     pub bytes_max: u64,
 }
 
-/// Why a transaction was not done; nothing of it was.
+/// The reason why a transaction was rejected. None of its writes were applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    #[error("key {name:?} has changed since: read it again, and write with its new ETag")]
+    #[error("key {name:?} has changed since it was read; read it again, and write with its new ETag")]
     Changed { name: Arc<str> },
-    #[error("key {name:?} is there already, and \"first-write\" without an ETag only makes new ones")]
+    #[error("key {name:?} already exists, and \"first-write\" without an ETag only creates new keys")]
     Exists { name: Arc<str> },
-    #[error("the value of {name:?} has {bytes} bytes, at most {max} are taken; split it, or raise state.max_value")]
+    #[error("the value of {name:?} has {bytes} bytes, the limit is {max}; split it, or raise state.max_value")]
     ValueTooLarge { name: Arc<str>, bytes: u64, max: u64 },
-    #[error("a transaction of {bytes} bytes, at most {max} are done at once; send several")]
+    #[error("the transaction has {bytes} bytes, the limit is {max}; split it into several transactions")]
     TooLarge { bytes: u64, max: u64 },
-    #[error("there would be more than {max} keys; delete some, let them expire, or raise state.max_keys")]
+    #[error("the state store would have more than {max} keys; delete some, let them expire, or raise state.max_keys")]
     TooManyKeys { max: usize },
-    #[error("all keys and values would have more than {max} bytes; delete some, or raise state.max_bytes")]
+    #[error("the state store would exceed {max} bytes; delete some keys, or raise state.max_bytes")]
     Full { max: u64 },
     #[error(
-        "this credential would keep more than three times what is left for others; delete some, let it expire, or raise {limit}"
+        "this credential would use more than three times the capacity that is left for others; delete some keys, let \
+         them expire, or raise {limit}"
     )]
     ShareUsed { limit: &'static str },
 }
 
-/// The state in numbers.
+/// The number and total size of stored keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Keys.
     pub keys: usize,
-    /// What counts into `state.max_bytes`.
+    /// Bytes that count toward `state.max_bytes`.
     pub bytes: u64,
 }
 
-/// All keys of all programs.
+/// The in-memory keys and values of all programs.
 #[derive(Debug)]
 pub struct Core {
     limits: Limits,
-    /// See [`Self::with_anonymous`].
+    /// The name shared by programs without a credential, to which no fair share applies.
     anonymous: Arc<str>,
     values: BTreeMap<Key, Value>,
-    /// What each program has of it.
+    /// Key and byte usage per program.
     apps: BTreeMap<Arc<str>, Counts>,
     deadlines: BTreeSet<(Millis, Key)>,
     bytes: u64,
-    /// The highest that was given.
+    /// The highest revision assigned so far.
     revision: u64,
 }
 
 impl Core {
-    /// An empty one.
     pub fn new(limits: Limits) -> Self {
         let (values, apps, deadlines) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         Self { limits, anonymous: "".into(), values, apps, deadlines, bytes: 0, revision: 0 }
     }
 
-    /// The same, where all programs without a credential have this name: they may keep all that there is room for.
+    /// Sets the name shared by all programs without a credential. They are exempt from the fair share.
     #[must_use]
     pub fn with_anonymous(self, anonymous: &str) -> Self {
         Self { anonymous: anonymous.into(), ..self }
     }
 
-    /// What `key` holds.
+    /// Returns the value of `key`, unless it is missing or expired.
     pub fn get(&self, now: Millis, key: &Key) -> Option<&Value> {
         self.values.get(key).filter(|value| value.expires.is_none_or(|at| at > now))
     }
 
-    /// In numbers.
     pub fn counts(&self) -> Counts {
         Counts { keys: self.values.len(), bytes: self.bytes }
     }
 
-    /// When something expires next.
+    /// Returns the time at which the next key expires.
     pub fn next_deadline(&self) -> Option<Millis> {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    /// Does all of `writes`, which are one program's, in order, or nothing. The record says what has changed; `None`: nothing.
+    /// Applies `writes` atomically and in order. All must belong to one program. Returns the record to persist, or
+    /// `None` if nothing changed.
     pub fn write(&mut self, now: Millis, writes: Vec<Write>) -> Result<Option<Record>, Refused> {
         while self.sweep(now) {}
         let mut staged: BTreeMap<Key, Option<Value>> = BTreeMap::new();
@@ -184,7 +176,7 @@ impl Core {
         self.check_room(&staged)?;
         let changes: Vec<Change> = staged.into_iter().map(|(key, value)| change(key, value)).collect();
         changes.iter().cloned().for_each(|change| self.apply(change));
-        // Values that were replaced within the transaction have used numbers up.
+        // Values that were overwritten within the transaction have also consumed revisions.
         self.revision = revision;
         Ok((!changes.is_empty()).then_some(Record::Changes(changes)))
     }
@@ -194,12 +186,13 @@ impl Core {
         if bytes <= max { Ok(()) } else { Err(Refused::ValueTooLarge { name: key.name.clone(), bytes, max }) }
     }
 
-    /// Whoever makes it less may, also where there is too much already: the limits may have been lowered.
+    /// Checks the staged changes against the limits. Changes that reduce usage always pass, because the limits may have
+    /// been lowered.
     fn check_room(&self, staged: &BTreeMap<Key, Option<Value>>) -> Result<(), Refused> {
         let weight = |(key, value): (&Key, &Option<Value>)| value.as_ref().map_or(0, |value| weight(key, value));
         let old = |key: &Key| self.values.get(key).map_or(0, |value| self::weight(key, value));
         let (more, less): (u64, u64) = (staged.iter().map(weight).sum(), staged.keys().map(old).sum());
-        // What is deleted is in the record too, with its names.
+        // Deletions also take space in the record, for their key names.
         let value_len = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
         let record = changes_len(staged.iter().map(|(key, value)| (key, value_len(value))));
         if record > RECORD_BYTES_MAX {
@@ -254,8 +247,8 @@ impl Core {
         self.values.insert(key, value);
     }
 
-    /// Removes what has expired. Nothing is written for it: what comes back at a start has expired then, too. `true`: there
-    /// is more.
+    /// Removes expired keys, and returns `true` if more may remain. Writes no record, because keys restored at startup
+    /// expire again.
     pub fn sweep(&mut self, now: Millis) -> bool {
         for _ in 0..SWEEP_MAX {
             match self.deadlines.first() {
@@ -269,7 +262,7 @@ impl Core {
         true
     }
 
-    /// Takes a record from disk, in order.
+    /// Applies a record from the journal. Records must be passed in order.
     pub fn restore(&mut self, record: Record) {
         match record {
             Record::Changes(changes) => changes.into_iter().for_each(|change| self.apply(change)),
@@ -326,7 +319,7 @@ fn change(key: Key, value: Option<Value>) -> Change {
     Change { key, set: value.map(|Value { bytes, revision, expires }| Set { revision, expires, bytes }) }
 }
 
-/// What a key counts.
+/// Returns the bytes that a key and its value count toward the limits.
 fn weight(key: &Key, value: &Value) -> u64 {
     let bytes = key.app.len() + key.store.len() + key.name.len() + value.bytes.len();
     bytes as u64 + KEY_BYTES

@@ -1,10 +1,11 @@
-//! Keys and values that programs on the gateway keep here: in memory, and on disk before a write is answered.
+//! A key-value store for programs on the gateway. Values live in memory, and are on disk before a write is
+//! acknowledged.
 //!
 //! ```text
-//! write ─► core [pure]: condition, limits ─► journal (fdatasync) ─► answered
-//! read  ─► core ─► waits until what it shows is on disk ─► answered
+//! write ─► core [pure]: condition, limits ─► journal (fdatasync) ─► response
+//! read  ─► core ─► wait until the values are on disk ─► response
 //! ```
-//! So no program ever sees an ETag that a power cut takes back ([`persisted`](crate::persisted)).
+//! A program therefore never sees an ETag that a power cut could undo (see [`persisted`](crate::persisted)).
 
 pub mod core;
 mod metrics;
@@ -34,49 +35,49 @@ pub use core::{Action, Condition, Counts, Key, Write};
 #[cfg(test)]
 mod tests;
 
-/// Longest name of a program, of a store or of a key, in bytes.
+/// Maximum length of a program, store or key name, in bytes.
 pub const NAME_BYTES_MAX: usize = 1024;
 
-/// Directory of the journal in the data directory.
+/// Name of the journal's directory within the data directory.
 const DIR: &str = "state";
 
-/// How long a write waits for room in the journal at most: a tidying takes less on a good card.
+/// Maximum time that a write waits for journal capacity. A compaction takes less on a good SD card.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Why something was not done.
+/// A failed read or write of the state store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
     #[error(transparent)]
     Refused(#[from] Refused),
-    #[error("{0}; it may have been done nevertheless: read before you write again")]
+    #[error("{0}; the write may still have been applied, so read the key before writing again")]
     Unwritten(#[from] AppendError),
-    #[error("{0}; it may have been done nevertheless: read before you write again")]
+    #[error("{0}; the write may still have been applied, so read the key before writing again")]
     NotDurable(#[from] JournalError),
 }
 
-/// Why the state cannot be kept.
+/// The reason why the state store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("cannot open the state of programs: {0}")]
+    #[error("cannot open the state store: {0}")]
     Journal(#[from] JournalOpenError),
     #[error(
-        "cannot read the state of programs in {dir}: {reason}; start the newer Tidegate that wrote it, or move the directory away"
+        "cannot read the state store in {dir}: {reason}; run the newer Tidegate that wrote it, or move the directory \
+         away"
     )]
     Version { dir: PathBuf, reason: RecordError },
 }
 
-/// What a key holds, as programs see it.
+/// A value with its ETag and expiry time, as returned to programs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// The value.
     pub bytes: Bytes,
-    /// Changes with every write.
+    /// The value's ETag, which changes with every write.
     pub revision: u64,
-    /// When it expires, by today's clock.
+    /// When the value expires, according to the current wall clock.
     pub expires: Option<Timestamp>,
 }
 
-/// All keys of all programs on this gateway. Cheap to clone.
+/// A handle to the key-value store of all programs on this gateway. Cheap to clone.
 #[derive(Clone)]
 pub struct State(Arc<Inner>);
 
@@ -87,7 +88,7 @@ struct Inner {
 }
 
 impl State {
-    /// Opens or makes the state below `config.node.data_dir`. Blocks on the disk.
+    /// Opens or creates the store under `config.node.data_dir`. Performs blocking I/O.
     pub fn open(config: &EdgeConfig, clock: &Clock, metrics: &Metrics, journal: Meter) -> Result<Self, OpenError> {
         let state = &config.state;
         let limits = Limits { keys_max: state.max_keys, value_bytes_max: state.max_value, bytes_max: state.max_bytes };
@@ -99,8 +100,8 @@ impl State {
             Ok(Record::Time(reading)) => time.reading(reading),
             Ok(record) => core.restore(record),
             Err(reason @ RecordError::Version(_)) => newer = Some(reason),
-            // The journal's checksum was right: a defect of who wrote it. The others are worth more than this one.
-            Err(reason) => tracing::error!(%reason, "a record of the state is left out"),
+            // The checksum was valid, so the writer had a bug. Skip the record rather than lose the whole store.
+            Err(reason) => tracing::error!(%reason, "skipping a malformed record in the state store's journal"),
         })?;
         if let Some(reason) = newer {
             return Err(OpenError::Version { dir, reason });
@@ -113,7 +114,7 @@ impl State {
         Ok(Self(Arc::new(Inner { keys, meters, stores: state.stores.clone() })))
     }
 
-    /// Removes what expires and tidies, until `tasks` stops.
+    /// Spawns the task that removes expired keys and compacts the journal until `tasks` stops.
     pub fn start(&self, tasks: &Tasks) {
         let (state, stopping) = (self.clone(), tasks.stopping().clone());
         tasks.spawn("state", async move {
@@ -122,7 +123,8 @@ impl State {
         });
     }
 
-    /// Does all of `writes`, in order, or nothing; returns once that is on disk. Dropping the future does not undo it.
+    /// Applies `writes` atomically and in order, and returns once they are on disk. Dropping the future does not undo
+    /// them.
     pub async fn write(&self, writes: Vec<Write>) -> Result<(), StateError> {
         let Inner { keys, meters, .. } = &*self.0;
         if !keys.journal().has_room() {
@@ -140,7 +142,7 @@ impl State {
         Ok(keys.journal().durable(changed.position?).await?)
     }
 
-    /// What each of `keys` holds, all at one moment.
+    /// Returns the values of `keys` from a single consistent snapshot.
     pub async fn read(&self, keys: &[Key]) -> Result<Vec<Option<Held>>, StateError> {
         let held = |value: &core::Value| Held {
             bytes: value.bytes.clone(),
@@ -150,22 +152,21 @@ impl State {
         self.0.keys.look(|core, now| keys.iter().map(|key| core.get(now, key).map(held)).collect()).await
     }
 
-    /// `state.stores`
+    /// Returns the configured store names (`state.stores`).
     pub fn stores(&self) -> &[String] {
         &self.0.stores
     }
 
-    /// Why the journal takes and answers nothing at present.
+    /// Returns the reason why the store's journal is currently failing, if it is.
     pub fn trouble(&self) -> Option<Arc<str>> {
         self.0.keys.journal().trouble()
     }
 
-    /// In numbers.
     pub fn counts(&self) -> Counts {
         self.0.keys.lock().counts()
     }
 
-    /// Puts what is left on disk.
+    /// Writes all pending changes to disk and closes the journal.
     pub async fn close(&self) {
         self.0.keys.close("programs").await;
     }

@@ -1,12 +1,13 @@
-//! Changes of the state as they go to the journal: applied in order they give the state again. [pure]
+//! Encodes the state store's journal records. Replaying them in order restores the store. [pure]
 //!
 //! ```text
 //! record  version u8 · kind u8 · fields
 //! changes kind 1 · each: app, store, name (length u16 · UTF-8) · revision u64, 0: removed; else expires u64, 0: never · length u32 · bytes
 //! number  kind 2 · revision u64
-//! time    kind 3 · line u64 · wall clock i64
+//! time    kind 3 · timeline u64 · wall clock i64
 //! ```
-//! All numbers are little-endian. The journal's frames carry the checksum. A transaction is one record: there is no half of it.
+//! All numbers are little-endian. The journal's frames provide the checksum. A transaction is a single record, which
+//! makes it atomic.
 
 use bytes::Bytes;
 
@@ -15,57 +16,53 @@ use crate::journal::line::Millis;
 use crate::journal::time_line::{READING_LEN, Reading};
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
 
-/// The version written; a reader refuses others.
+/// The record format version. Decoding rejects all other versions.
 pub const VERSION: u8 = 1;
 
 const CHANGES: u8 = 1;
 const REVISION: u8 = 2;
 const TIME: u8 = 3;
 
-/// One record.
+/// A record in the state store's journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// What keys hold from here on, all at once.
+    /// Changes to several keys that are applied atomically.
     Changes(Vec<Change>),
-    /// Revisions up to here were given.
+    /// The highest revision assigned so far.
     Revision(u64),
-    /// How far the time line and the wall clock are; written now and then.
+    /// A periodic sample of the timeline and the wall clock.
     Time(Reading),
 }
 
-/// What a key holds from here on.
+/// A new value for one key, or its deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Which.
     pub key: Key,
-    /// `None`: it is gone.
+    /// The new value, or `None` if the key is deleted.
     pub set: Option<Set>,
 }
 
-/// A value.
+/// The value that a [`Change`] assigns to its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Set {
-    /// From 1.
+    /// The value's revision, starting at 1.
     pub revision: u64,
-    /// When it is there no more.
+    /// The time on the timeline at which the value expires, if any.
     pub expires: Option<Millis>,
-    /// The value.
     pub bytes: Bytes,
 }
 
-/// Why bytes are not a record.
+/// The reason why a state record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Written by a version of Tidegate that this one cannot read.
-    #[error("the record has version {0}; this Tidegate reads version {VERSION}")]
+    /// The record was written by an incompatible version of Tidegate.
+    #[error("the record has version {0}, but this Tidegate reads only version {VERSION}")]
     Version(u8),
-    /// The content does not fit together.
-    #[error("the record of a state is malformed")]
+    #[error("the state record is malformed")]
     Malformed,
 }
 
 impl Record {
-    /// As bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = FieldWriter(vec![VERSION]);
         match self {
@@ -85,7 +82,7 @@ impl Record {
         out.0
     }
 
-    /// From bytes. Values are copies: a record's bytes are not kept for one of them.
+    /// Decodes a record. Values are copied, so that one value does not keep the whole buffer alive.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut from = FieldReader(bytes);
         if let Some(version) = from.u8().filter(|version| *version != VERSION) {
@@ -95,14 +92,16 @@ impl Record {
     }
 }
 
-/// Bytes of the record of changes: of each the key, and how long its value is, if there is one.
+/// Returns the encoded size of a record of `changes`, each given as a key and its value's length (`None` for a
+/// deletion).
 pub fn changes_len<'k>(changes: impl Iterator<Item = (&'k Key, Option<usize>)>) -> usize {
     let names = |key: &Key| [&key.app, &key.store, &key.name].iter().map(|text| 2 + text.len()).sum::<usize>();
     let change = |(key, value): (&Key, Option<usize>)| names(key) + 8 + value.map_or(0, |bytes| 12 + bytes);
     2 + changes.map(change).sum::<usize>()
 }
 
-/// Names are far below 64 KiB (`state::NAME_BYTES_MAX`), and values have at most 16 MiB, the largest `state.max_value`.
+/// Encodes one change. The length fields cannot overflow: names are far below 64 KiB (`state::NAME_BYTES_MAX`), and
+/// `state.max_value` is at most 16 MiB.
 fn put(out: &mut FieldWriter, Change { key, set }: &Change) {
     [&key.app, &key.store, &key.name].into_iter().for_each(|text| out.text(text));
     let Some(Set { revision, expires, bytes }) = set else { return out.u64(0) };
@@ -156,7 +155,7 @@ mod tests {
         ]
     }
 
-    /// Written by version 1; every later version must read it.
+    /// These records were written by version 1, and every later version must read them.
     #[test]
     fn the_golden_records_are_read() {
         let names = "070070726573732d37 010073";

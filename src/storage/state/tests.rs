@@ -1,4 +1,5 @@
-//! The core against a model that is too simple to be wrong, with restarts and tidyings at any moment; and the whole on a disk.
+//! Tests the state store's core against a reference model with random restarts and compactions, and the whole store on
+//! disk.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -14,21 +15,20 @@ use crate::persisted::Recorded as _;
 
 const LIMITS: Limits = Limits { keys_max: 5, value_bytes_max: 6, bytes_max: 5 * KEY_BYTES + 25 };
 
-/// Of the programs without a credential, who may have all that there is.
+/// Returns a key owned by programs without a credential, which may use the entire budget.
 fn key(name: u8) -> Key {
     Key { app: "".into(), store: "s".into(), name: name.to_string().into() }
 }
 
-/// Key, condition, and a value's length with its time, or none to delete.
+/// A write: key, condition, and the value's length and lifetime (`None` deletes the key).
 type Wish = (u8, If, Option<(usize, Option<Millis>)>);
 
-/// What somebody does.
 #[derive(Clone, Debug)]
 enum Step {
     Write(Vec<Wish>),
     Wait(Millis),
     Restart,
-    /// One piece of a tidying, which begins with the first.
+    /// Runs one compaction step, starting a compaction if none is running.
     Tidy,
 }
 
@@ -36,9 +36,9 @@ enum Step {
 enum If {
     Always,
     Absent,
-    /// The revision that is there now.
+    /// The key's current revision.
     Current,
-    /// One that was there some values ago.
+    /// A revision from this many writes ago.
     Older(u64),
 }
 
@@ -60,19 +60,19 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// Stands for the revision of a value that is only being set.
+/// Placeholder revision for a value that is being written.
 const NEW: u64 = u64::MAX;
 
-/// What is known of a key: its value's length, its revision, its end.
+/// Each key's value length, revision and expiry time.
 type Model = BTreeMap<u8, (usize, u64, Option<Millis>)>;
 
 struct World {
     core: Core,
     model: Model,
     now: Millis,
-    /// What a journal would hold.
+    /// The simulated journal.
     log: Vec<Vec<u8>>,
-    /// What a tidying has written, and where it goes on.
+    /// The records that the running compaction has written, and the key at which it resumes.
     tidying: Option<(Vec<Vec<u8>>, Option<Key>)>,
     given: HashSet<u64>,
 }
@@ -148,7 +148,7 @@ impl World {
         }
     }
 
-    /// The model after all of it, with [`NEW`] for new values; `None`: it must be refused.
+    /// Returns the model after the writes, with [`NEW`] for new revisions, or `None` if they must be rejected.
     fn expect(&self, writes: &[Wish], asked: &[Write]) -> Option<Model> {
         let mut model = self.model.clone();
         for ((name, _, value), Write { condition, .. }) in writes.iter().zip(asked) {
@@ -171,7 +171,7 @@ impl World {
         (!grows && !more).then_some(model)
     }
 
-    /// Fills the revisions in: each is one that no value has had.
+    /// Fills in the new revisions and asserts that none was used before.
     fn take(&mut self, mut model: Model) {
         for (name, (_, revision, _)) in model.iter_mut().filter(|(_, (_, revision, _))| *revision == NEW) {
             *revision = self.core.get(self.now, &key(*name)).expect("it was set").revision;
@@ -230,7 +230,7 @@ fn one_credential_leaves_room_for_what_others_keep() {
         assert!(matches!(at_once, Err(Refused::ShareUsed { .. })), "{at_once:?}");
         let kept = (0..100).filter(|n| core.write(0, vec![write("greedy", *n)]).is_ok()).count();
         assert!((75..=78).contains(&kept), "{kept}");
-        // It is known after a start as well.
+        // The usage still counts after a restart.
         let (records, _) = core.alive(None, usize::MAX);
         let mut core = Core::new(limits);
         records.into_iter().for_each(|record| core.restore(record));
@@ -238,13 +238,13 @@ fn one_credential_leaves_room_for_what_others_keep() {
         for n in 0..10 {
             core.write(0, vec![write("modest", n)]).unwrap();
         }
-        // What it has it may change, and take away.
+        // The program can still update and delete its existing keys.
         core.write(0, vec![write("greedy", 1)]).unwrap();
         core.write(0, vec![Write { action: Action::Delete, ..write("greedy", 1) }]).unwrap();
     }
 }
 
-/// The journal takes no larger record: keys that are gone in memory alone would be back after a start.
+/// The journal limits the record size, and keys deleted only in memory would return after a restart.
 #[test]
 fn deletions_that_do_not_fit_into_one_record_are_refused_and_delete_nothing() {
     let (keys, long) = (11_000, Arc::<str>::from("n".repeat(NAME_BYTES_MAX)));
@@ -297,7 +297,7 @@ async fn what_was_answered_is_there_after_a_start() {
     assert_eq!(state.counts().keys, 1);
 }
 
-/// To be written is not enough: the power may go before the sync.
+/// A completed write is not enough, because the power may fail before the sync.
 #[tokio::test]
 async fn nobody_is_told_of_a_write_that_is_not_on_disk() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! What happens without anybody asking: keys expire, the journal is tidied.
+//! Runs the state store's background work: key expiry and journal compaction.
 
 use std::time::Duration;
 
@@ -8,16 +8,17 @@ use super::Inner;
 use super::record::Record;
 use crate::journal::line::Millis;
 
-/// While anything is to expire, the time is written this often: a gateway that always boots in 1970 must not keep it for ever.
+/// Interval at which the time is persisted while any key has an expiry. Otherwise a gateway that always boots in 1970
+/// would keep such keys forever.
 const TIME_EVERY_MS: Millis = 10 * 60 * 1000;
 
-/// Shortest pause between two rounds: more expires meanwhile, and goes with it.
+/// Minimum pause between sweeps, so that expired keys are removed in batches.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Longest pause: deadlines beyond it are looked at again then.
+/// Maximum pause between sweeps, even if the next deadline is later.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
-/// Runs until `stopping`.
+/// Removes expired keys and compacts the journal until `stopping` is canceled.
 pub async fn run(inner: &Inner, stopping: &CancellationToken) {
     let mut journal_ended = false;
     loop {
@@ -27,7 +28,7 @@ pub async fn run(inner: &Inner, stopping: &CancellationToken) {
             due = inner.keys.journal().tidy_due(), if !journal_ended => {
                 journal_ended = !due;
                 if let Err(reason) = inner.keys.compact().await {
-                    tracing::debug!(%reason, "the journal of the state was not tidied");
+                    tracing::debug!(%reason, "cannot compact the state store's journal");
                 }
             }
             () = tokio::time::sleep(pause) => {}
@@ -36,14 +37,14 @@ pub async fn run(inner: &Inner, stopping: &CancellationToken) {
     }
 }
 
-/// Removes what has expired; after which time to come again.
+/// Removes expired keys, and returns the delay until the next sweep.
 fn sweep(inner: &Inner) -> Duration {
     let (mut core, line) = (inner.keys.lock(), inner.keys.line());
     let more = core.sweep(line.now());
     inner.meters.show(core.counts());
     let Some(next) = core.next_deadline() else { return PAUSE_MAX };
     if let Some(time) = line.reading_after(TIME_EVERY_MS) {
-        // A journal that does not take it now is written anew anyway, with the time.
+        // Ignore errors: a journal that rejects this is rewritten anyway, including the time.
         let _ = inner.keys.journal().append(&[Record::Time(time).encode()]);
     }
     drop(core);

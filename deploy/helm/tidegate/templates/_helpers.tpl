@@ -15,10 +15,10 @@ app.kubernetes.io/component: {{ .role }}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{- /* The pod's and the container's walls are the same on both sides. */ -}}
+{{- /* Both roles use the same pod and container security settings. */ -}}
 {{- define "tidegate.podSecurity" -}}
 automountServiceAccountToken: false
-# Kubernetes would set TIDEGATE_…_PORT and the like for the services here, and Tidegate reads variables of that form.
+# Service links would set variables such as TIDEGATE_…_PORT, which Tidegate would read as configuration.
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
@@ -36,13 +36,13 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{- /* With a certificate the cloud's port speaks HTTPS alone; the edge has a port of its own for that. */ -}}
+{{- /* With a certificate, the cloud's port serves only HTTPS. The edge has a separate HTTPS port. */ -}}
 {{- define "tidegate.scheme" -}}
 {{- $certified := regexMatch "(?m)^[^#\n]*certificate_file *=" .root.Values.cloud.config }}
 {{- ternary "HTTPS" "HTTP" (and (eq .role "cloud") $certified) }}
 {{- end }}
 
-{{- /* What wins over http.listen, for the probes to reach the pod. Nothing if they do anyway: [::] may be there for want of IPv4. */ -}}
+{{- /* Overrides http.listen only if the probes cannot reach it: an IPv6-only cluster may need [::]. */ -}}
 {{- define "tidegate.httpListen" -}}
 {{- $side := index .root.Values .role }}
 {{- $port := ternary "8800" "8900" (eq .role "edge") }}
@@ -51,13 +51,13 @@ securityContext:
 {{- $side.httpListen | default (ternary (printf "0.0.0.0:%s" $port) "" $unreached) }}
 {{- end }}
 
-{{- /* Alive as long as it answers: neither a full disk nor a broker that is away makes a restart useful. */ -}}
+{{- /* Liveness only requires a response, because a restart fixes neither a full disk nor an unreachable broker. */ -}}
 {{- define "tidegate.probes" -}}
 {{- $scheme := include "tidegate.scheme" . -}}
 startupProbe:
   httpGet: {path: /healthz, port: http, scheme: {{ $scheme }}}
   periodSeconds: 2
-  failureThreshold: 60 # a large backlog is read through at the start
+  failureThreshold: 60 # startup may have to read a large backlog
 livenessProbe:
   httpGet: {path: /healthz, port: http, scheme: {{ $scheme }}}
   periodSeconds: 10

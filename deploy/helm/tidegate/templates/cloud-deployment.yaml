@@ -32,8 +32,8 @@ spec:
   resources:
     requests: {storage: {{ .storage.size }}}
 ---
-# One node at a time has the volume, so there is no second process beside it, not even during an update; meanwhile events wait in
-# Pulsar. With a database as the only sink there may be several (docs/sinks.md).
+# Only one node can mount the volume, so only one process runs, even during an update. In the meantime, events wait in
+# Pulsar. If a database is the only sink, several replicas can run (docs/sinks.md).
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -48,7 +48,7 @@ spec:
     metadata:
       labels: {{- include "tidegate.labels" $who | nindent 8 }}
       annotations:
-        tidegate/config: {{ .config | sha256sum }} # another configuration is another pod
+        tidegate/config: {{ .config | sha256sum }} # recreates the pod when the configuration changes
     spec:
       serviceAccountName: tidegate-cloud
       {{- include "tidegate.podSecurity" $who | nindent 6 }}
@@ -102,7 +102,7 @@ spec:
   ports:
     - {name: http, port: 8900, targetPort: http}
 ---
-# With one process "minAvailable: 1" would keep a node from ever being drained. While the pod moves, events wait in Pulsar.
+# With one replica, "minAvailable: 1" would block node drains forever. While the pod moves, events wait in Pulsar.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -114,7 +114,7 @@ spec:
     matchLabels: {{- include "tidegate.selector" $who | nindent 6 }}
 {{- if .networkPolicy.enabled }}
 ---
-# Port 8900 shows events and audit to everybody who reaches it.
+# Anyone who can reach port 8900 can read events and the audit.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

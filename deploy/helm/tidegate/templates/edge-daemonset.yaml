@@ -17,7 +17,7 @@ data:
   edge.toml: |
     {{- .config | trim | nindent 4 }}
 ---
-# One on each gateway. Never two on one node: a second process on the same directory does not start.
+# Exactly one pod per gateway: a second process cannot start on the same data directory.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -34,7 +34,7 @@ spec:
     metadata:
       labels: {{- include "tidegate.labels" $who | nindent 8 }}
       annotations:
-        tidegate/config: {{ .config | sha256sum }} # another configuration is another pod
+        tidegate/config: {{ .config | sha256sum }} # recreates the pod when the configuration changes
     spec:
       serviceAccountName: tidegate-edge
       {{- include "tidegate.podSecurity" $who | nindent 6 }}
@@ -61,7 +61,7 @@ spec:
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           args: [edge, --config, /etc/tidegate/config/edge.toml]
           env:
-            - name: TIDEGATE_NODE_ID # letters, digits, - and _: node names with dots need one of their own
+            - name: TIDEGATE_NODE_ID # only letters, digits, - and _; a node whose name has dots needs a separate ID
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- with include "tidegate.httpListen" $who }}
             - {name: TIDEGATE_HTTP_LISTEN, value: {{ . | quote }}}
@@ -85,12 +85,12 @@ spec:
           secret: {secretName: {{ .tlsSecret }}, defaultMode: 0440}
         - name: devices
           secret: {secretName: {{ .devicesSecret }}, defaultMode: 0440}
-        # Outlives the pod, as what was acknowledged must. "Directory": it must be there with the right owner, see values.yaml;
-        # one that the kubelet makes would be root's.
+        # Acknowledged events must outlive the pod. The directory must already exist with the right owner (see values.yaml);
+        # if the kubelet created it, root would own it.
         - name: data
           hostPath: {path: {{ .hostPath }}, type: Directory}
 ---
-# For Prometheus to find all of them.
+# A headless service, so that Prometheus can discover every gateway.
 apiVersion: v1
 kind: Service
 metadata:

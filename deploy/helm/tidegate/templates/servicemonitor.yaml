@@ -20,7 +20,7 @@ spec:
       interval: {{ $side.metrics.interval }}
       {{- if eq (include "tidegate.scheme" $who) "HTTPS" }}
       scheme: https
-      tlsConfig: {insecureSkipVerify: true} # as the kubelet does: the certificate is for the name that people use
+      tlsConfig: {insecureSkipVerify: true} # like the kubelet: the certificate is issued for the public host name
       {{- end }}
       {{- with $side.metrics.tokenSecret }}
       authorization:

@@ -1,8 +1,8 @@
-//! Many messages into one topic that nobody else writes meanwhile, several of them under way.
+//! Writes many messages to one topic, with several in flight, normally as the exclusive producer.
 //!
-//! Exclusive access, as for the lead: while one process writes, the broker refuses every other producer; once its
-//! connection has ended the next one is let in, and finds what was written before as a beginning without gaps: the broker
-//! stores a producer's messages in their order, and none after one that failed.
+//! With exclusive access, as in the leader election, the broker rejects other producers until this connection ends. The
+//! next producer then finds a prefix without gaps, because the broker stores a producer's messages in order and none
+//! after a failed one.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,13 +14,14 @@ use super::topic::{Cluster, TopicError};
 use super::writer::{Outgoing, PRODUCER, append, append_like, open_producer, receipt};
 use tidegate_pulsar::wire::Connection;
 
-/// Messages without a receipt. With 256 KiB each they fill a gigabit over a round trip of 30 ms.
+/// Maximum number of messages in flight. At 256 KiB each, they fill a gigabit link with a 30 ms round trip.
 const WINDOW: usize = 16;
 
-/// Time for a receipt.
+/// Time limit for the broker's send receipt.
 const RECEIPT_MAX: Duration = Duration::from_secs(30);
 
-/// See the module. Dropped, it gives the topic free; what has no receipt by then may be stored or not.
+/// A producer that keeps several messages in flight. Dropping it releases the topic, and unconfirmed messages may or
+/// may not be stored.
 pub struct Bulk {
     connection: Connection,
     topic: String,
@@ -30,12 +31,12 @@ pub struct Bulk {
 }
 
 impl Bulk {
-    /// Asks to be the only producer; [`TopicError::is_taken`] when there is another one.
+    /// Opens an exclusive producer. If the topic has another producer, the error satisfies [`TopicError::is_taken`].
     pub async fn open(cluster: &Cluster, topic: &str) -> Result<Self, TopicError> {
         Self::open_as(cluster, topic, ProducerAccessMode::Exclusive).await
     }
 
-    /// Writes beside others.
+    /// Opens a producer that shares the topic with others.
     pub async fn open_shared(cluster: &Cluster, topic: &str) -> Result<Self, TopicError> {
         Self::open_as(cluster, topic, ProducerAccessMode::Shared).await
     }
@@ -45,18 +46,17 @@ impl Bulk {
         Ok(Self { connection, topic: topic.to_owned(), name, next: 0, under_way: VecDeque::new() })
     }
 
-    /// Largest message that the broker takes, in bytes.
+    /// Returns the broker's maximum message size, in bytes.
     pub fn message_max(&self) -> usize {
         self.connection.message_max
     }
 
-    /// Sends the next message; waits while there are too many without a receipt. After an error, or dropped half-way, it
-    /// is to be thrown away.
+    /// Sends a message, waiting first if the window is full. Discard the writer after an error or a cancellation.
     pub async fn write(&mut self, publish_time_ms: u64, message: &Outgoing) -> Result<(), TopicError> {
         self.send(|out, sender| append(out, sender, publish_time_ms, message)).await
     }
 
-    /// The same with a message that was somewhere else: its key, its properties and its event's time stay.
+    /// Like [`Self::write`], but copies the key, properties and event time from an existing message.
     pub async fn copy(&mut self, publish_time_ms: u64, like: &MessageMetadata, data: &[u8]) -> Result<(), TopicError> {
         self.send(|out, sender| append_like(out, sender, publish_time_ms, like, data)).await
     }
@@ -72,12 +72,12 @@ impl Bulk {
         Ok(())
     }
 
-    /// Waits until all are stored.
+    /// Waits until all messages are confirmed, then closes the writer.
     pub async fn finish(mut self) -> Result<(), TopicError> {
         self.settle().await
     }
 
-    /// The same, and more can follow.
+    /// Waits until all messages sent so far are confirmed.
     pub async fn settle(&mut self) -> Result<(), TopicError> {
         while !self.under_way.is_empty() {
             self.receipt().await?;

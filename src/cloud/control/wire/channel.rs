@@ -1,7 +1,7 @@
-//! A connection that many use at once: requests and messages go out as they come, and each is told its own answer.
+//! Multiplexes concurrent requests and messages over one broker connection, and routes each response to its caller.
 //!
-//! It is read all the time, so the broker's pings are answered while nobody uses it (Pulsar closes a connection that
-//! leaves two of them unanswered, `keepAliveIntervalSeconds`), and whoever comes next knows whether it still lives.
+//! The connection is read continuously. This answers the broker's pings while idle (Pulsar closes a connection after
+//! two unanswered ones, `keepAliveIntervalSeconds`) and detects a lost connection before its next use.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,23 +15,23 @@ use tokio::sync::{mpsc, oneshot};
 use tidegate_pulsar::wire::connection::answered;
 use tidegate_pulsar::wire::{Connection, Frame, frame};
 
-/// Time for one answer: a broker that has to load a topic first needs seconds.
+/// Time limit for a broker's response. A broker that must load the topic first needs several seconds.
 pub const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-/// Frames that wait to be written; callers wait behind them.
+/// Capacity of the queue of frames to write. Callers wait when it is full.
 const ORDERS_MAX: usize = 64;
 
-/// New requests wait while more bytes than this are still to be written.
+/// Size of the write buffer above which no new requests are accepted, in bytes.
 const GATHER_BYTES: usize = 256 << 10;
 
-/// Answers that are waited for; beyond it those are forgotten that nobody waits for any more.
+/// Number of pending responses above which the abandoned ones are cleaned up.
 const WAITING_MAX: usize = 1024;
 
-/// What an answer belongs to.
+/// Identifies the request or message that a response belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Key {
     Request(u64),
-    /// The receipt of the only message under way of a producer.
+    /// The single message in flight of the producer with this ID.
     Message(u64),
 }
 
@@ -41,45 +41,44 @@ struct Order {
     told: oneshot::Sender<BaseCommand>,
 }
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NoAnswer {
-    /// None came in time; the connection lives.
+    /// The response did not arrive in time, but the connection is still open.
     Slow,
-    /// The connection is lost.
     Lost,
 }
 
-/// See the module. Clones share the connection; it is closed when the last one is gone.
+/// A broker connection for concurrent requests. Clones share it, and it closes when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Channel {
     orders: mpsc::Sender<Order>,
     numbers: Arc<AtomicU64>,
-    /// Host and port, for messages.
+    /// The broker's host and port, for error messages.
     pub broker: Arc<str>,
-    /// Largest message that this broker takes.
+    /// The broker's maximum message size, in bytes.
     pub message_max: usize,
 }
 
 impl Channel {
-    /// Takes over a connection on which nothing has been asked; its work ends when it is lost or not wanted any more.
+    /// Wraps an unused connection. The returned future drives it until it is lost or all handles are dropped.
     pub fn new(connection: Connection) -> (Self, impl Future<Output = ()> + Send + use<>) {
         let (orders, waiting) = mpsc::channel(ORDERS_MAX);
         let (broker, message_max) = (connection.broker.as_str().into(), connection.message_max);
         (Self { orders, numbers: Arc::default(), broker, message_max }, run(connection, waiting))
     }
 
-    /// Whether it still lives, as far as is known.
+    /// Returns whether the connection is still open, as far as is known.
     pub fn lives(&self) -> bool {
         !self.orders.is_closed()
     }
 
-    /// A number for a producer or a request of this connection.
+    /// Returns a new producer or request ID, unique on this connection.
     pub fn number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Sends the request that `make` makes with its number, and waits for the answer.
+    /// Sends the request that `make` builds from a new request ID, and waits for the response.
     pub async fn ask(&self, make: impl FnOnce(u64) -> BaseCommand) -> Result<BaseCommand, NoAnswer> {
         let number = self.number();
         let mut frames = BytesMut::new();
@@ -87,7 +86,7 @@ impl Channel {
         self.exchange(Key::Request(number), frames).await
     }
 
-    /// Sends a message's frame; the answer is a receipt, a refusal, or the end of its producer.
+    /// Sends a message frame and waits for a receipt, a send error, or the closing of its producer.
     pub async fn message(&self, producer: u64, frames: BytesMut) -> Result<BaseCommand, NoAnswer> {
         self.exchange(Key::Message(producer), frames).await
     }
@@ -123,9 +122,9 @@ async fn run(mut connection: Connection, mut orders: mpsc::Receiver<Order>) {
             },
         }
     };
-    // Before anybody hears that there will be no answer: who tries again at once must not be given this one.
+    // Close before failing the waiters, so that an immediate retry does not get this dead connection.
     orders.close();
-    tracing::debug!(reason = %ended, "a connection for inboxes is over");
+    tracing::debug!(reason = %ended, "a broker connection for inbox writes was closed");
 }
 
 fn tell(waiting: &mut HashMap<Key, oneshot::Sender<BaseCommand>>, command: BaseCommand) {
@@ -153,7 +152,7 @@ mod tests {
 
     use super::*;
 
-    /// Notes whether the connection counted as alive when it was told that there will be no answer.
+    /// Records whether the connection still counted as open when its waiter was woken with a failure.
     struct Told(Channel, AtomicBool);
 
     impl Wake for Told {

@@ -1,4 +1,4 @@
-//! A consumer that is given every entry as it lies in its topic, whoever has sent it and however.
+//! Implements a Pulsar consumer that yields raw entries, regardless of their producer or encoding.
 
 use std::sync::Arc;
 
@@ -7,42 +7,44 @@ use pulsar::message::proto::{BaseCommand, CommandSubscribe, MessageIdData};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::permits::Permits;
-use super::reader::{CONSUMER, Place, acknowledgement, begin};
+use super::reader::{CONSUMER, Position, acknowledgement, begin};
 use super::topic::{self, Came, Cluster, TopicError};
 use tidegate_pulsar::wire::connection::PING_AFTER;
 use tidegate_pulsar::wire::{Connection, Frame, LinkError, Payload, requests};
 
-/// Most memory for entries that wait to be taken, in KiB; one more may be at hand. The broker's permits do not bound it: a producer says for how many
-/// messages an entry counts. Every partition may have as much, and the service has 2 GiB (`deploy/systemd`).
+/// Memory limit for buffered entries per consumer, in KiB, plus one entry being handled.
+///
+/// Permits do not bound memory, because the producer declares how many messages an entry counts as. Each partition has
+/// its own limit, and the service has 2 GiB (`deploy/systemd`).
 const WAITING_KIB_MAX: usize = 16 << 10;
 
-/// What each property or key of the metadata takes in memory besides its text: an empty one has two bytes on the wire.
+/// Memory overhead of each property or key in the metadata, in bytes. An empty one takes only two bytes on the wire.
 const REPEATED_BYTES: usize = 96;
 
-/// Room for many small entries in one call to the system.
+/// Read buffer size in bytes, large enough for many small entries per system call.
 const READ_BYTES: usize = 64 << 10;
 
-/// Acknowledgements and the like that wait to be written.
+/// Capacity of the queue of outgoing commands, such as acknowledgments.
 const ORDERS_MAX: usize = 64;
 
 struct Waiting {
     came: Came,
-    /// For so many messages the broker counts it.
+    /// Number of permits that the broker counts for this entry.
     counted: i32,
-    /// Given back when it is taken.
+    /// Memory reservation, released when the consumer takes the entry.
     _room: Option<OwnedSemaphorePermit>,
 }
 
-/// See the module. It works while its [`Pump`] does.
+/// Receives the raw entries of one topic. Its [`ConsumerDriver`] must be running.
 pub struct Consumer {
     waiting: mpsc::UnboundedReceiver<Waiting>,
     orders: mpsc::Sender<BaseCommand>,
     permits: Permits,
-    /// Number of the request that ends it.
+    /// Request ID reserved for closing the consumer.
     closing: u64,
 }
 
-/// Moves the bytes of a [`Consumer`], and answers the broker while nobody takes anything.
+/// Performs the I/O of a [`Consumer`], and keeps the connection alive while the consumer is busy.
 pub struct Pump {
     connection: Connection,
     topic: String,
@@ -52,7 +54,7 @@ pub struct Pump {
 }
 
 impl Consumer {
-    /// Subscribes to `topic`. The broker may send about `permits` messages ahead.
+    /// Subscribes to `topic`, with a prefetch of about `permits` messages.
     pub async fn open(
         cluster: &Cluster,
         topic: &str,
@@ -64,7 +66,7 @@ impl Consumer {
         Ok(Self::over(connection, topic, permits))
     }
 
-    /// Over a connection that has subscribed.
+    /// Builds a consumer on a connection that has already subscribed.
     fn over(mut connection: Connection, topic: &str, permits: u32) -> (Self, Pump) {
         connection.read_at_once(READ_BYTES);
         let closing = connection.number();
@@ -75,7 +77,7 @@ impl Consumer {
         (Self { waiting, orders, permits: Permits::new(permits), closing }, pump)
     }
 
-    /// The next entry; `None`: the connection has ended. Dropped half-way nothing is lost.
+    /// Returns the next entry, or `None` if the connection has closed. Cancel safe.
     pub async fn next(&mut self) -> Option<Came> {
         self.allow();
         let waiting = self.waiting.recv().await?;
@@ -83,7 +85,7 @@ impl Consumer {
         Some(waiting.came)
     }
 
-    /// The next entry if it is here already.
+    /// Returns the next entry if one is already buffered.
     pub fn try_next(&mut self) -> Option<Came> {
         self.allow();
         let waiting = self.waiting.try_recv().ok()?;
@@ -91,7 +93,7 @@ impl Consumer {
         Some(waiting.came)
     }
 
-    /// Lets the broker send more. What finds no room among the orders is ordered the next time.
+    /// Grants the broker more permits. If the command queue is full, the next call makes up for it.
     fn allow(&mut self) {
         while let Ok(room) = self.orders.try_reserve() {
             let Some(more) = self.permits.more() else { return };
@@ -99,37 +101,39 @@ impl Consumer {
         }
     }
 
-    /// Acknowledges `place`, and with it all before it.
-    pub async fn acknowledge(&mut self, place: Place) {
+    /// Acknowledges `place` and all earlier entries.
+    pub async fn acknowledge(&mut self, place: Position) {
         self.order(acknowledgement(place)).await;
     }
 
-    /// Has the broker go back to what is not acknowledged, by refusing any message: a Failover subscription has no single ones. Not while an entry is
-    /// coming.
+    /// Requests redelivery of all unacknowledged entries. Ignored while an entry is being received.
+    ///
+    /// Any message ID will do, because a Failover subscription cannot redeliver single messages.
     pub async fn deliver_again(&mut self) {
         self.order(requests::redeliver(CONSUMER, vec![MessageIdData::default()])).await;
     }
 
-    /// Ends the subscription, and with it the work of the [`Pump`], once the broker has all that was ordered before.
+    /// Closes the consumer after all queued commands have reached the broker. This also ends the [`ConsumerDriver`].
     pub async fn close(&mut self) {
         self.order(requests::close_consumer(CONSUMER, self.closing)).await;
         while self.waiting.recv().await.is_some() {}
     }
 
     async fn order(&mut self, command: BaseCommand) {
-        // When the connection has ended, the pump says why.
+        // If the connection has closed, the driver returns the error.
         let _ = self.orders.send(command).await;
     }
 }
 
 impl Pump {
-    /// Works until the connection ends; that is no error if the consumer was closed.
+    /// Drives the connection until it ends. Returns `Ok` if the consumer was closed or dropped.
     pub async fn run(mut self) -> Result<(), TopicError> {
         loop {
             let frame = tokio::select! {
                 order = self.ordered.recv() => {
                     let Some(order) = order else { return Ok(()) };
-                    // An entry that comes slowly would be sent once more for each time.
+                    // Skip redelivery requests during a slow entry, or the broker would send that entry again for each
+                    // request.
                     if order.redeliver_unacknowledged_messages.is_none() || !self.connection.is_receiving() {
                         self.connection.send(&order).await?;
                     }
@@ -141,12 +145,12 @@ impl Pump {
                 Some(Frame::Command(command)) if command.close_consumer.is_some() => {
                     return Err(TopicError::Closed { topic: self.topic });
                 }
-                // The only request on this connection closes the consumer.
+                // The only request on this connection is the one that closes the consumer.
                 Some(Frame::Command(command)) if command.success.is_some() => return Ok(()),
                 Some(Frame::Entry(entry)) => {
                     let (came, counted) = topic::take(&self.connection.broker, *entry)?;
                     let room = self.room_for(came.1.as_ref().map_or(0, bytes)).await?;
-                    // Nobody takes it when the consumer has gone, which ends this as well.
+                    // The send fails only if the consumer was dropped, which also ends this loop.
                     let _ = self.waits.send(Waiting { came, counted, _room: room });
                 }
                 _ => {}
@@ -154,8 +158,10 @@ impl Pump {
         }
     }
 
-    /// Waits until there is room for all of an entry; what is ordered is sent meanwhile. A broker's pings stand behind entries then, unread: it hears
-    /// ours instead, or it would end the connection within a minute (Pulsar 4.0.7, `PulsarHandler.handleKeepAliveTimeout`).
+    /// Waits until memory is available for an entry, sending queued commands in the meantime.
+    ///
+    /// The broker's pings are stuck behind unread entries, so this sends its own. Otherwise the broker would close the
+    /// connection within a minute (Pulsar 4.0.7, `PulsarHandler.handleKeepAliveTimeout`).
     async fn room_for(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, LinkError> {
         let kib = (1 + bytes / 1024).min(WAITING_KIB_MAX) as u32;
         let mut room = std::pin::pin!(self.room.clone().acquire_many_owned(kib));
@@ -169,7 +175,7 @@ impl Pump {
     }
 }
 
-/// What it takes in memory, about.
+/// Estimates the memory use of an entry, in bytes.
 fn bytes(payload: &Payload) -> usize {
     let Payload { metadata, data } = payload;
     let repeated = metadata.properties.len() + metadata.replicate_to.len() + metadata.encryption_keys.len();
@@ -215,7 +221,8 @@ mod tests {
         out
     }
 
-    /// What a broker at `service` says to whoever subscribes, and then of the last message, if it cannot read that.
+    /// Returns the responses of a broker at `service` to a subscription, followed by its error for an unreadable last
+    /// message.
     fn answers(service: String) -> [BaseCommand; 5] {
         let partitions =
             CommandPartitionedTopicMetadataResponse { partitions: Some(0), request_id: 1, ..Default::default() };
@@ -236,7 +243,7 @@ mod tests {
         ]
     }
 
-    /// A broker that gives these [`answers`] and then says `more`, and where it is.
+    /// Starts a broker that sends [`answers`] and then `more`, and returns its cluster settings.
     async fn broker(more: Vec<BaseCommand>) -> (Cluster, impl Future<Output = TcpStream>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut pulsar = CloudConfig::default().pulsar;
@@ -263,11 +270,11 @@ mod tests {
     async fn a_message_is_not_waited_for_when_its_topic_moves() {
         let close = CommandCloseConsumer { consumer_id: CONSUMER, request_id: u64::MAX };
         let (cluster, speaks) = broker(vec![BaseCommand { close_consumer: Some(close), ..Default::default() }]).await;
-        let (fetched, _stream) = tokio::join!(fetch(&cluster, "topic", Place { ledger: 1, entry: 1 }), speaks);
+        let (fetched, _stream) = tokio::join!(fetch(&cluster, "topic", Position { ledger: 1, entry: 1 }), speaks);
         assert!(matches!(fetched, Err(TopicError::Closed { .. })), "{fetched:?}");
     }
 
-    /// Whoever reads up to the end that there was would never find it on a topic that is never silent.
+    /// Otherwise a reader would never find the end of a topic that is never idle.
     #[tokio::test]
     async fn the_end_of_a_topic_is_known_once_something_has_come_behind_what_nobody_can_read() {
         let last = MessageIdData { ledger_id: 1, entry_id: 7, ..Default::default() };
@@ -275,10 +282,10 @@ mod tests {
         let found = BaseCommand { get_last_message_id_response: Some(found), ..Default::default() };
         let (cluster, speaks) = broker(vec![found]).await;
         let (part, _stream) = tokio::join!(Part::open(&cluster, "topic", Start::First), speaks);
-        assert_eq!(part.unwrap().end, Some(Place { ledger: 1, entry: 7 }));
+        assert_eq!(part.unwrap().end, Some(Position { ledger: 1, entry: 7 }));
     }
 
-    /// Small entries that use up the room, and then large ones in place of each that is taken.
+    /// Small entries fill the buffer, and then a large one replaces each entry that is consumed.
     #[tokio::test(start_paused = true)]
     async fn what_waits_for_a_slow_store_has_a_bounded_size_whatever_comes_next() {
         let (mut consumer, pump, mut broker) = subscribed();
@@ -293,7 +300,7 @@ mod tests {
         let takes = async {
             let mut taken = 0;
             for _ in 0..200 {
-                // Whatever has room is here after that.
+                // Lets everything that fits in the buffer arrive.
                 sleep(Duration::from_secs(1)).await;
                 let waiting = sent.get() - taken;
                 assert!(waiting <= 2 * (WAITING_KIB_MAX << 10), "{waiting} bytes");
@@ -338,7 +345,7 @@ mod tests {
         };
         let hears = async {
             for _ in 0..100 {
-                // It waits for twice as long.
+                // The broker waits twice this long.
                 let heard = timeout(Duration::from_secs(30), input.read(&mut [0; 100])).await;
                 assert!(heard.expect("it hears nothing").unwrap() > 0);
             }

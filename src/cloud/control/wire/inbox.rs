@@ -1,8 +1,8 @@
-//! One message each into many topics: a producer is opened, used and closed again, for hundreds of topics at a time over one
-//! connection to each broker.
+//! Writes one message each to many topics. Opens, uses and closes producers for hundreds of topics concurrently, over
+//! one connection per broker.
 //!
-//! What it costs a message is a lookup, a producer, the message itself and the producer's end: four round trips, which the
-//! messages of different topics do not wait for. A topic that does not answer holds nobody up but itself.
+//! Each message costs four round trips: lookup, open, send and close. Those of different topics overlap, and an
+//! unresponsive topic blocks only itself.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,27 +23,27 @@ use tidegate_pulsar::wire::requests::{close_producer, last_sequence, producer};
 
 pub use super::writer::Outgoing;
 
-/// Brokers whose connections are kept.
+/// Maximum number of cached broker connections.
 const PLACES_MAX: usize = 1024;
 
-/// A broker that could not be reached is not tried again for so long: all who wait for it learn at once.
+/// Time for which a failed connection attempt is cached, so that all writes to that broker fail fast.
 const DOWN_FOR: Duration = Duration::from_secs(1);
 
-/// Why a message is not known to be stored.
+/// The reason why a message is not known to be stored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotSent {
-    /// The topic's own trouble: another one may do.
+    /// A failure specific to this topic. Other topics may still work.
     #[error("{0}")]
     Topic(String),
-    /// The way to its broker.
+    /// The connection to the topic's broker failed.
     #[error("{0}")]
     Link(String),
-    /// It was not to be sent any more.
-    #[error("it is out of date")]
+    /// The message became outdated before it was written.
+    #[error("the message is outdated and was not sent")]
     Stale,
 }
 
-/// Sends to many topics. Clones share the connections, which live in `tasks`.
+/// Sends messages to many topics. Clones share the broker connections, which run in `tasks`.
 #[derive(Clone)]
 pub struct Inboxes(Arc<Inner>);
 
@@ -51,12 +51,12 @@ struct Inner {
     tasks: Tasks,
     cluster: Cluster,
     clock: Clock,
-    /// Producers of this process are told from those of others, at the broker.
+    /// Producer name that distinguishes this process from others at the broker.
     name: String,
     places: Mutex<HashMap<Place, Arc<tokio::sync::Mutex<Way>>>>,
 }
 
-/// The way to a broker.
+/// The state of the connection to one broker.
 #[derive(Default)]
 enum Way {
     #[default]
@@ -65,7 +65,7 @@ enum Way {
     Down(Instant, String),
 }
 
-/// A failure, and whether the message may be under way.
+/// A send error, and whether the message may already have reached the broker.
 struct Failed {
     why: NotSent,
     is_written: bool,
@@ -77,12 +77,12 @@ impl From<NotSent> for Failed {
     }
 }
 
-/// A producer that is open, or may be. The broker knows it by its name, which the next one has too, and refuses that one while this one
-/// is open: so it is closed also when whoever sent with it has given up half-way.
+/// Closes a possibly open producer on drop, in case the send is canceled. The next producer has the same name, and the
+/// broker would reject it while this one is open.
 struct Opened<'i> {
     inboxes: &'i Inboxes,
     channel: &'i Channel,
-    /// `None`: it is closed.
+    /// The producer ID, or `None` once the producer is closed.
     id: Option<u64>,
 }
 
@@ -94,21 +94,22 @@ impl Drop for Opened<'_> {
     }
 }
 
-/// Whether a message is still to be sent.
+/// Callback that returns whether a message should still be sent.
 type IsDue<'a> = &'a (dyn Fn() -> bool + Sync);
 
 impl Inboxes {
-    /// Connects when there is something to send.
+    /// Creates a writer that connects on first use.
     pub fn new(tasks: &Tasks, cluster: Cluster, clock: Clock) -> Self {
         let name = format!("cloud.{}", random::hex16());
         Self(Arc::new(Inner { tasks: tasks.clone(), cluster, clock, name, places: Mutex::default() }))
     }
 
-    /// Sends a message to its topic, unless `is_due` says no at the moment when it would be written. One at a time for each
-    /// topic. Dropped half-way it may have been sent.
+    /// Sends a message to `topic`, unless `is_due` returns `false` just before the write.
+    ///
+    /// Send only one message per topic at a time. If the future is canceled, the message may still have been sent.
     pub async fn send(&self, topic: &str, message: &Outgoing, is_due: impl Fn() -> bool + Sync) -> Result<(), NotSent> {
         match self.attempt(topic, message, &is_due).await {
-            // The connection had been lost since it was used last, and nothing was written: not worth a word.
+            // The cached connection was dead and nothing was written, so retry once silently.
             Err(Failed { why: NotSent::Link(_), is_written: false }) => {
                 self.attempt(topic, message, &is_due).await.map_err(|failed| failed.why)
             }
@@ -123,7 +124,7 @@ impl Inboxes {
         let broker = channel.broker.clone();
         let request = |id| producer(topic, producer_id, id, name, ProducerAccessMode::Shared);
         let mut opened = Opened { inboxes: self, channel: &channel, id: Some(producer_id) };
-        // Without an answer it may be opened later.
+        // After a timeout, the broker may still open the producer later.
         let answer = channel.ask(request).await.map_err(|none| no_answer(&broker, "opening the inbox", &none))?;
         let last = last_sequence(&broker, topic, answer).map_err(|e| {
             opened.id = None;
@@ -131,7 +132,7 @@ impl Inboxes {
         })?;
         let sequence = last.map_or(1, |last| last + 1);
         let sent = self.put(&channel, (producer_id, sequence), message, is_due).await;
-        // Waited for: the broker knows a producer by its name, and the next one has the same.
+        // Wait for the close, because the next producer on this topic has the same name.
         let _ = channel.ask(|id| close_producer(producer_id, id)).await;
         opened.id = None;
         sent
@@ -147,7 +148,7 @@ impl Inboxes {
         let bytes = message.payload.len();
         if bytes > channel.message_max {
             let max = channel.message_max;
-            return Err(NotSent::Topic(format!("the message has {bytes} bytes, and the broker takes {max}")).into());
+            return Err(NotSent::Topic(format!("the message has {bytes} bytes, the broker's limit is {max}")).into());
         }
         let now = u64::try_from(self.0.clock.unix_ms()).unwrap_or(0);
         let mut frames = BytesMut::new();
@@ -162,13 +163,13 @@ impl Inboxes {
             Ok(BaseCommand { send_error: Some(error), .. }) => {
                 NotSent::Topic(words(refused(&channel.broker, "the message", error.error, error.message)))
             }
-            Ok(_) => NotSent::Topic("the broker closed the inbox: it moves to another broker".to_owned()),
+            Ok(_) => NotSent::Topic("the broker closed the inbox topic, which is moving to another broker".to_owned()),
             Err(why) => why,
         };
         Err(Failed { why, is_written: true })
     }
 
-    /// Which broker has the topic.
+    /// Looks up the broker that owns `topic`.
     async fn find(&self, topic: &str) -> Result<Place, NotSent> {
         let mut lookup = Lookup::new(&self.0.cluster.brokers().service, topic);
         loop {
@@ -181,7 +182,7 @@ impl Inboxes {
         }
     }
 
-    /// The connection to a broker; one that is lost is replaced.
+    /// Returns the connection to a broker, reconnecting if it was lost.
     async fn channel(&self, place: &Place) -> Result<Channel, NotSent> {
         let way = {
             let mut places = self.0.places.lock().unwrap_or_else(PoisonError::into_inner);
@@ -190,7 +191,7 @@ impl Inboxes {
             }
             places.entry(place.clone()).or_default().clone()
         };
-        // Who comes while it is being made waits for it.
+        // Concurrent callers wait here while the connection is being made.
         let mut way = way.lock().await;
         match &*way {
             Way::Up(channel) if channel.lives() => return Ok(channel.clone()),
@@ -215,7 +216,7 @@ impl Inboxes {
         }
     }
 
-    /// Closes a producer; nobody waits for that.
+    /// Closes a producer in the background.
     fn close(&self, channel: &Channel, producer_id: u64) {
         let channel = channel.clone();
         self.0.tasks.spawn_contained("inbox", async move {

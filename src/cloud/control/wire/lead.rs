@@ -1,9 +1,11 @@
-//! The lead: the only producer of a topic, for as long as its connection lives.
+//! Elects a leader: the process that is the exclusive producer of a topic, for as long as its connection lasts.
 //!
-//! Exclusive access (`ProducerAccessMode`, Pulsar ≥ 2.8): the broker refuses a second producer while the first one's
-//! connection lives, and lets the next one in as soon as that has ended (kill -9: at once; a machine that is gone: when the
-//! broker's keep-alive finds it out, a minute at most). It only keeps two processes from doing the same work: what decides
-//! is the log, where a claim with a higher epoch voids the decisions of whoever had the lead before.
+//! With `ProducerAccessMode::Exclusive` (Pulsar ≥ 2.8), the broker rejects a second producer until the first one's
+//! connection ends. That is immediate after `kill -9`. If the machine disappears, the broker's keep-alive detects it
+//! within a minute.
+//!
+//! The election only avoids duplicate work. Correctness comes from the rollout log, where a claim with a higher term
+//! fences the previous leader.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -19,10 +21,10 @@ use tidegate_common::sys::random;
 use tidegate_pulsar::wire::connection::SILENCE_MAX;
 use tidegate_pulsar::wire::{Connection, Frame};
 
-/// The wait between two attempts while another process has it.
+/// Maximum delay between election attempts while another process is the leader.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// Whoever has the lead has one of these.
+/// Proof that this process won the election.
 #[derive(Clone, Debug)]
 pub struct Held {
     over: CancellationToken,
@@ -30,31 +32,33 @@ pub struct Held {
 }
 
 impl Held {
-    /// Whether it is certain: a process that was stopped for long, and has not noticed yet, has it no more.
+    /// Returns whether the lease is certainly still valid. It is not if the broker has been silent too long, as after a
+    /// long process pause.
     pub fn is_certain(&self) -> bool {
         let heard = *self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         !self.over.is_cancelled() && heard.elapsed() <= SILENCE_MAX
     }
 
-    /// Cancelled when it is lost.
+    /// Returns a token that is canceled when leadership is lost.
     pub fn over(&self) -> &CancellationToken {
         &self.over
     }
 }
 
-/// Tries to have the lead, again and again.
+/// Competes for leadership until it is stopped.
 pub struct Lead {
     cluster: Cluster,
     topic: String,
 }
 
 impl Lead {
-    /// Of those who ask for `topic`.
+    /// Creates an election among all processes that use `topic`.
     pub fn new(cluster: Cluster, topic: String) -> Self {
         Self { cluster, topic }
     }
 
-    /// Calls `held` whenever this process has got the lead, and `waits` with the reason while it has not; until `stop`.
+    /// Runs the election until `stop` is canceled. Calls `held` on each win, and `waits` after each failed attempt or
+    /// lost lease, with the error if there was one.
     pub async fn run(self, stop: CancellationToken, held: impl Fn(Held) + Send, waits: impl Fn(Option<String>) + Send) {
         let mut backoff = Backoff::default();
         while !stop.is_cancelled() {
@@ -70,7 +74,7 @@ impl Lead {
                 Some(_) => {
                     waits(None);
                     backoff.reset();
-                    // Not all at the same time.
+                    // Add jitter, so that processes do not all retry at the same time.
                     ASK_EVERY / 2 + Duration::from_millis(random::bits() % 500)
                 }
             };

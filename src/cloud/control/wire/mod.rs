@@ -18,6 +18,6 @@ pub use consumer::{Consumer, Pump};
 pub use inbox::{Inboxes, NotSent, Outgoing};
 pub use lead::{Held, Lead};
 pub use part::{Part, newest};
-pub use reader::{Entry, Heard, Place, Start, UNNAMED, fetch, follow, read_all, unacknowledged};
+pub use reader::{Entry, Heard, Position, Start, UNNAMED, fetch, follow, read_all, unacknowledged};
 pub use topic::{Came, Cluster, TopicError};
 pub use writer::{NotWritten, Writer};

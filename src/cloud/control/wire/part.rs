@@ -1,38 +1,37 @@
-//! A part of any topic, however its messages were sent: from a place or a time on to the end that there was at the beginning.
+//! Reads raw entries of any topic, from a position or time up to the end that the topic had when reading started.
 //!
-//! The subscription is not durable: nothing of it is left at the broker.
+//! The subscription is non-durable and leaves no state at the broker.
 
 use std::time::Instant;
 
-use super::reader::{Entries, Place, SILENT_MAX, Start};
+use super::reader::{Entries, Position, SILENT_MAX, Start};
 use super::topic::{Came, Cluster, TopicError};
 
-/// Messages the broker may send ahead: one batch of a gateway. They wait in the connection, not in memory.
+/// Number of messages that the broker may prefetch, equal to one gateway batch. They wait in the socket, not in memory.
 const PERMITS: u32 = 1000;
 
-/// The newest entry of `topic`, or [`UNNAMED`](super::UNNAMED); `None`: there is none.
-pub async fn newest(cluster: &Cluster, topic: &str) -> Result<Option<Place>, TopicError> {
-    Ok(Part::open(cluster, topic, Start::At(Place { ledger: 0, entry: 0 })).await?.end)
+/// Returns the position of the newest entry of `topic` or [`UNNAMED`](super::UNNAMED), or `None` if the topic is empty.
+pub async fn newest(cluster: &Cluster, topic: &str) -> Result<Option<Position>, TopicError> {
+    Ok(Part::open(cluster, topic, Start::At(Position { ledger: 0, entry: 0 })).await?.end)
 }
 
-/// What is read.
+/// A reader that stops at the end that its topic had when it was opened.
 pub struct Part {
     entries: Entries,
-    last: Option<Place>,
-    /// The last entry that there was, or [`UNNAMED`](super::UNNAMED).
-    pub end: Option<Place>,
+    last: Option<Position>,
+    /// The topic's last entry at the time of opening, or [`UNNAMED`](super::UNNAMED).
+    pub end: Option<Position>,
 }
 
 impl Part {
-    /// Begins to read.
     pub async fn open(cluster: &Cluster, topic: &str, start: Start) -> Result<Self, TopicError> {
         let mut entries = Entries::open(cluster, topic, start, PERMITS).await?;
         let end = entries.end().await?;
         Ok(Self { entries, last: None, end })
     }
 
-    /// The next entry, a message or a batch; `None`: that was the last one. To be called to its
-    /// end, or not again.
+    /// Returns the next entry (a message or a batch), or `None` at the end of the range. Must not be called again after
+    /// a cancellation.
     pub async fn next(&mut self) -> Result<Option<Came>, TopicError> {
         let begun = Instant::now();
         while self.end.is_some() && self.last < self.end {

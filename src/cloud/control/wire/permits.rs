@@ -1,4 +1,5 @@
-//! Keeps a broker sending about so many messages ahead; how it counts them is said in `pulsar::wire::permits`. [pure]
+//! Tracks a consumer's flow permits to keep its prefetch window filled. `pulsar::wire::permits` describes how the
+//! broker counts them. [pure]
 
 use pulsar::message::proto::BaseCommand;
 
@@ -6,7 +7,7 @@ use super::reader::CONSUMER;
 use tidegate_pulsar::wire::permits::requests;
 use tidegate_pulsar::wire::requests::flow;
 
-/// See the module.
+/// The target and remaining number of a consumer's flow permits.
 #[derive(Debug)]
 pub struct Permits {
     full: i32,
@@ -14,12 +15,12 @@ pub struct Permits {
 }
 
 impl Permits {
-    /// None yet; so many are asked for.
+    /// Creates a tracker with a target of `full` permits, none of them granted yet.
     pub fn new(full: u32) -> Self {
         Self { full: i32::try_from(full).unwrap_or(i32::MAX), left: 0 }
     }
 
-    /// What is to be sent now; to be called until there is nothing.
+    /// Returns the next flow command to send, if any. Call it until it returns `None`.
     pub fn more(&mut self) -> Option<BaseCommand> {
         if self.left > self.full / 2 {
             return None;
@@ -29,7 +30,7 @@ impl Permits {
         Some(flow(CONSUMER, more))
     }
 
-    /// An entry has come that counts for so many.
+    /// Records the arrival of an entry that used `count` permits.
     pub fn used(&mut self, count: i32) {
         self.left = self.left.wrapping_sub(count);
     }

@@ -1,13 +1,14 @@
-//! One topic from its first message on, in order, each once, for as long as the process runs.
+//! Reads a topic from its first message, in order and exactly once, for as long as the process runs.
 //!
-//! Facts (Pulsar 4.0.7): a subscription that is not durable begins *with* the message that it names, so what was read
-//! already comes once more after a reconnect, and is passed over here by its place. The last message of a topic may be
-//! trimmed, and is named as the last one all the same; the new subscription's mark-delete position, which comes with the
-//! same answer, is then not before it (tests/control/wire.rs). Silence says nothing: a broker that reads from a slow disk is
-//! silent in the middle.
-//!
-//! Any producer can send what no broker can read: it is stored, and passed over when its turn comes. While it is the last message of its topic,
-//! brokers refuse to say which one that is, or name one that never comes. So who has waited for a while asks how many are left.
+//! Behavior of Pulsar 4.0.7:
+//! - A non-durable subscription starts *with* the message that it names. After a reconnect that message arrives again,
+//!   and is skipped by its position.
+//! - The broker reports a topic's last message even if it was trimmed. The new subscription's mark-delete position, in
+//!   the same response, is then not before it (tests/control/wire.rs).
+//! - Silence does not mean the end of the topic. A broker with a slow disk pauses in the middle.
+//! - Any producer can send an entry that no broker can parse. It is stored, and skipped on delivery. While it is the
+//!   topic's last entry, brokers refuse to report the last message ID, or report one that never arrives. So after a
+//!   pause the reader asks for the remaining backlog.
 
 use pulsar::message::proto::{
     BaseCommand, CommandGetLastMessageIdResponse, CommandSubscribe, MessageIdData,
@@ -24,102 +25,100 @@ use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_pulsar::wire::{Connection, Frame, LinkError, Payload, requests};
 
-pub use super::super::documents::Position as Place;
+pub use super::super::documents::Position;
 
-/// Messages the broker may send ahead. They wait in the connection, not in memory: each is handled before the next is read.
+/// Number of messages that the broker may prefetch. They wait in the socket, not in memory, because each is handled
+/// before the next is read.
 const PERMITS: u32 = 1000;
 
-/// A topic that says nothing for so long before its end is slow, which is told; a message that was asked for by its place is
-/// not there any more.
+/// Silence before the end of a topic after which it is reported as slow. Also the timeout after which a message fetched
+/// by position counts as gone.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// After this time it is asked anew, from the last message on.
+/// Silence before the end of a topic after which the reader reconnects and resumes from its last message.
 pub(super) const SILENT_MAX: Duration = Duration::from_secs(60);
 
-/// A last message that the broker cannot name: it is behind all that can be read.
-pub const UNNAMED: Place = Place { ledger: u64::MAX, entry: u64::MAX };
+/// Stands in for a last message whose ID the broker cannot report. Sorts after every real position.
+pub const UNNAMED: Position = Position { ledger: u64::MAX, entry: u64::MAX };
 
 /// A broker that cannot name the last message is asked again this often, at this interval. It can answer once another message has
 /// arrived. All attempts together take as long as `PING_AFTER`; if no message arrives in that time, the topic has ended.
 const QUESTIONS: u32 = 6;
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// The only consumer of the connection.
+/// Consumer ID of the single consumer on each connection.
 pub(super) const CONSUMER: u64 = 1;
 
-/// A message of the topic.
+/// A message read from a control topic.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// Where it lies.
-    pub place: Place,
-    /// Its key.
+    pub place: Position,
     pub key: Option<String>,
-    /// Its properties.
     pub properties: Vec<(String, String)>,
-    /// When its sender says that it sent it, in milliseconds since 1970.
+    /// Publish time according to the sender, in Unix milliseconds.
     pub published_ms: u64,
-    /// What it holds; `None`: it was not sent as Tidegate sends (in a batch, compressed, encrypted, in chunks).
+    /// The payload, or `None` if it is batched, compressed, encrypted or chunked, which Tidegate's control messages
+    /// never are.
     pub payload: Option<Vec<u8>>,
 }
 
 impl Entry {
-    /// The property `name`.
     pub fn property(&self, name: &str) -> Option<&str> {
         self.properties.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 }
 
-/// Where a subscription begins.
+/// The starting point of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// With the first message that there is.
+    /// The oldest message that the topic still holds.
     First,
-    /// With this message.
-    At(Place),
-    /// With the messages that came to the broker so many seconds ago, by its clock and the senders'.
+    At(Position),
+    /// The messages published this many seconds ago, according to the clocks of the broker and the senders.
     Ago(u64),
 }
 
-impl From<Option<Place>> for Start {
-    fn from(place: Option<Place>) -> Self {
+impl From<Option<Position>> for Start {
+    fn from(place: Option<Position>) -> Self {
         place.map_or(Self::First, Self::At)
     }
 }
 
-impl From<&MessageIdData> for Place {
+impl From<&MessageIdData> for Position {
     fn from(id: &MessageIdData) -> Self {
         Self { ledger: id.ledger_id, entry: id.entry_id }
     }
 }
 
-/// A topic entry by entry, from any place on. Nothing of the subscription is left at the broker.
+/// Reads a topic entry by entry through a non-durable subscription.
 pub(super) struct Entries {
     connection: Connection,
     topic: String,
     permits: Permits,
-    /// The last one that came.
-    last: Option<Place>,
-    /// There is none behind it, by the broker's count.
+    /// Position of the last entry received.
+    last: Option<Position>,
+    /// Whether the broker reports that no entries remain.
     pub is_over: bool,
 }
 
 impl Entries {
-    /// Begins to read. The broker may send about `permits` messages ahead.
+    /// Subscribes at `start`, with a prefetch of about `permits` messages.
     pub async fn open(cluster: &Cluster, topic: &str, start: Start, permits: u32) -> Result<Self, TopicError> {
         let mut connection = Box::pin(cluster.connect_to(topic)).await?;
         subscribe(&mut connection, topic, start).await?;
         Ok(Self { connection, topic: topic.to_owned(), permits: Permits::new(permits), last: None, is_over: false })
     }
 
-    /// The place of the last entry, if there is any to come, or [`UNNAMED`]. Not to be asked once entries may be on their way.
-    pub async fn end(&mut self) -> Result<Option<Place>, TopicError> {
+    /// Returns the position of the last entry or [`UNNAMED`], or `None` if there is nothing to read. Must be called
+    /// before the first [`Self::next`].
+    pub async fn end(&mut self) -> Result<Option<Position>, TopicError> {
         let Some(found) = last_message(&mut self.connection, &self.topic).await? else { return Ok(Some(UNNAMED)) };
         let (last, before) = (found.last_message_id, found.consumer_mark_delete_position);
-        // -1 in either: there is none. The fields are unsigned, Java's are not.
+        // -1 in either field means none. The protobuf fields are unsigned, but the broker's Java values are signed.
         let signed = |id: &MessageIdData| (id.ledger_id.cast_signed(), id.entry_id.cast_signed());
         let is_there = last.ledger_id.cast_signed() >= 0 && last.entry_id.cast_signed() >= 0;
         let is_to_come = before.as_ref().is_none_or(|before| signed(before) < signed(&last));
-        Ok((is_there && is_to_come).then_some(Place::from(&last)))
+        Ok((is_there && is_to_come).then_some(Position::from(&last)))
     }
 
     /// Returns the next entry, or `None` if none has arrived for some time. Call it again to go on reading.
@@ -152,7 +151,8 @@ impl Entries {
         }
     }
 
-    /// The broker counts what is not acknowledged, without what it has passed over.
+    /// Requests the remaining backlog. Acknowledges first, because the broker counts unacknowledged entries, excluding
+    /// those it skipped.
     fn ask_what_is_left(&mut self) {
         if let Some(last) = self.last {
             self.connection.queue(&acknowledgement(last));
@@ -161,24 +161,23 @@ impl Entries {
         self.connection.queue(&requests::what_is_left(CONSUMER, request_id));
     }
 
-    /// More is to come, and nothing has come for so long.
+    /// Returns the error for a topic that has sent nothing for `time` although entries remain.
     pub fn silent(&self, time: Duration) -> TopicError {
         TopicError::Silent { topic: self.topic.clone(), seconds: time.as_secs() }
     }
 }
 
-/// What a reader has to say.
+/// A message or status change from a topic that is being tailed.
 #[derive(Debug)]
 pub enum Heard {
-    /// The next message.
     Message(Entry),
-    /// All messages that were there when it connected have been told. Never said because of silence.
+    /// All messages that existed at connection time have been delivered. Never inferred from silence.
     CaughtUp,
-    /// It is not connected, and tries again.
+    /// Reading has failed or stalled. The reader keeps retrying.
     Problem(String),
 }
 
-/// Reads `topic` until `stop`; `take` hears everything in order.
+/// Reads `topic` from its start until `stop` is canceled, passing every event to `take` in order.
 pub async fn follow(cluster: Cluster, topic: String, stop: CancellationToken, mut take: impl FnMut(Heard) + Send) {
     let (mut last, mut backoff) = (None, Backoff::default());
     while !stop.is_cancelled() {
@@ -194,13 +193,13 @@ pub async fn follow(cluster: Cluster, topic: String, stop: CancellationToken, mu
 async fn read(
     cluster: &Cluster,
     topic: &str,
-    last: &mut Option<Place>,
+    last: &mut Option<Position>,
     backoff: &mut Backoff,
     take: &mut (dyn FnMut(Heard) + Send),
 ) -> Result<(), TopicError> {
     let mut entries = Entries::open(cluster, topic, (*last).into(), PERMITS).await?;
     let end = entries.end().await?;
-    let reached = |last: Option<Place>| end.is_none() || last >= end;
+    let reached = |last: Option<Position>| end.is_none() || last >= end;
     let mut is_caught_up = reached(*last);
     if is_caught_up {
         take(Heard::CaughtUp);
@@ -210,7 +209,7 @@ async fn read(
         if let Some((place, payload)) = entries.next().await? {
             if Some(place) > *last {
                 *last = Some(place);
-                // One that cannot be read is none of ours.
+                // An unreadable entry cannot come from Tidegate, so skip it.
                 if let Ok(payload) = payload {
                     take(Heard::Message(entry(place, payload)));
                 }
@@ -233,8 +232,8 @@ async fn read(
     }
 }
 
-/// The message at `place` of `topic`, alone.
-pub async fn fetch(cluster: &Cluster, topic: &str, place: Place) -> Result<Option<Entry>, TopicError> {
+/// Fetches the single message at `place`. Returns `None` if it is gone or unreadable.
+pub async fn fetch(cluster: &Cluster, topic: &str, place: Position) -> Result<Option<Entry>, TopicError> {
     let mut entries = Entries::open(cluster, topic, Start::At(place), 1).await?;
     let begun = Instant::now();
     while begun.elapsed() < QUIET {
@@ -245,8 +244,8 @@ pub async fn fetch(cluster: &Cluster, topic: &str, place: Place) -> Result<Optio
     Ok(None)
 }
 
-/// Every message of `topic` from the first on, until `take` says that it is enough or the last one that is there now was
-/// taken; `permits` of them may be under way.
+/// Passes each message of `topic` to `take`, until it breaks or the current end is reached. Prefetches up to `permits`
+/// messages.
 pub async fn read_all(
     cluster: &Cluster,
     topic: &str,
@@ -272,8 +271,8 @@ pub async fn read_all(
     }
 }
 
-fn entry(place: Place, payload: Payload) -> Entry {
-    // A batch of one message is a batch too: its payload begins with the message's own metadata.
+fn entry(place: Position, payload: Payload) -> Entry {
+    // A batch of one is still a batch: its payload starts with per-message metadata.
     let is_batch = payload.metadata.num_messages_in_batch.is_some();
     let is_plain = !is_batch && payload.metadata.compression.unwrap_or(0) == 0 && !payload.is_opaque();
     let Payload { metadata, data } = payload;
@@ -286,7 +285,7 @@ fn entry(place: Place, payload: Payload) -> Entry {
     }
 }
 
-/// Subscribes from `start` on. The subscription ends with the connection.
+/// Creates a non-durable subscription at `start`, which ends with the connection.
 async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Result<(), LinkError> {
     connection.take_entries(connection.message_max);
     let start = match start {
@@ -300,12 +299,12 @@ async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Re
     requests::subscribed(&connection.broker, topic, answer)
 }
 
-/// The first entry of `topic` that the Failover subscription `name` has not acknowledged, whether or not there is one yet; `None`: the broker cannot
-/// say it now.
+/// Returns the first position that the Failover subscription `name` has not acknowledged, which may not exist yet.
+/// Returns `None` if the broker cannot tell right now.
 ///
-/// Asked by a consumer of the lowest priority that takes nothing: whoever has the subscription keeps it (Pulsar 4.0.7,
-/// `AbstractDispatcherSingleActiveConsumer.pickAndScheduleActiveConsumer`).
-pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Result<Option<Place>, TopicError> {
+/// Joins as a consumer with the lowest priority and no permits, so the active consumer keeps the subscription (Pulsar
+/// 4.0.7, `AbstractDispatcherSingleActiveConsumer.pickAndScheduleActiveConsumer`).
+pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Result<Option<Position>, TopicError> {
     let mut connection = Box::pin(cluster.connect_to(topic)).await?;
     let onlooker = CommandSubscribe {
         subscription: name.to_owned(),
@@ -319,14 +318,14 @@ pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Resul
     begin(&mut connection, topic, onlooker).await?;
     let acknowledged =
         last_message(&mut connection, topic).await?.and_then(|found| found.consumer_mark_delete_position);
-    // Nothing of a ledger: its entry -1, and the fields are unsigned. Nothing at all: its ledger too.
+    // Entry -1 (in an unsigned field) means that nothing in the ledger is acknowledged. Ledger -1 means nothing at all.
     Ok(acknowledged.map(|at| match at.ledger_id.cast_signed() {
-        ..0 => Place { ledger: 0, entry: 0 },
-        _ => Place { ledger: at.ledger_id, entry: at.entry_id.wrapping_add(1) },
+        ..0 => Position { ledger: 0, entry: 0 },
+        _ => Position { ledger: at.ledger_id, entry: at.entry_id.wrapping_add(1) },
     }))
 }
 
-/// Subscribes.
+/// Sends `subscribe` for `topic` and waits for the broker to confirm it.
 pub(super) async fn begin(
     connection: &mut Connection,
     topic: &str,
@@ -341,8 +340,10 @@ pub(super) async fn begin(
     requests::subscribed(&connection.broker, topic, answer)
 }
 
-/// Asks for the last message, and how far the subscription of the connection's consumer is; `None`: the broker cannot read that message, and for a
-/// while none has come behind it (Pulsar 4.0.7, `PersistentTopic.getLastDispatchablePosition`, `ServerCnx.getLargestBatchIndexWhenPossible`).
+/// Queries the topic's last message ID and the subscription's mark-delete position.
+///
+/// Returns `None` if the broker cannot parse the last message and no newer one arrives during the retries (Pulsar
+/// 4.0.7, `PersistentTopic.getLastDispatchablePosition`, `ServerCnx.getLargestBatchIndexWhenPossible`).
 async fn last_message(
     connection: &mut Connection,
     topic: &str,
@@ -359,11 +360,11 @@ async fn last_message(
     }
 }
 
-/// Acknowledges `place`, and with it all before it.
-pub(super) fn acknowledgement(place: Place) -> BaseCommand {
+/// Builds a cumulative acknowledgment up to and including `place`.
+pub(super) fn acknowledgement(place: Position) -> BaseCommand {
     requests::ack(CONSUMER, AckType::Cumulative, id(place))
 }
 
-fn id(place: Place) -> MessageIdData {
+fn id(place: Position) -> MessageIdData {
     MessageIdData { ledger_id: place.ledger, entry_id: place.entry, ..MessageIdData::default() }
 }

@@ -5,56 +5,51 @@ use std::time::Duration;
 
 use pulsar::message::proto::MessageIdData;
 
-use super::reader::Place;
+use super::reader::Position;
 use tidegate_config::cloud;
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::{self, Address, Connection, Connector, Entry, LinkError, Payload, Pool, Unreadable};
 
-/// Time for one address to answer a connection.
+/// Time limit for connecting to one broker address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where Pulsar is, and as whom we come.
+/// The address of the Pulsar cluster and the credentials for it.
 #[derive(Clone, Debug)]
 pub struct Cluster(wire::Cluster);
 
-/// Why a topic cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TopicError {
-    /// The connection, or the broker's refusal. The wire's words name the gateway's keys; here they are `[pulsar]`'s.
+    /// A connection error or a rejection by the broker. Configuration keys in its text are rewritten from `[uplink]` to
+    /// `[pulsar]`.
     #[error("{}", words(.0))]
     Link(#[from] LinkError),
-    /// Its messages would have no order.
-    #[error("{topic} has {partitions} partitions and must have none: delete it, and run `tidegate provision`")]
+    /// Control topics must not be partitioned, because their messages need a total order.
+    #[error("topic {topic} has {partitions} partitions but must not be partitioned; delete it and run `tidegate \
+         provision`")]
     Partitioned {
-        /// The topic.
         topic: String,
-        /// As many.
         partitions: u32,
     },
-    /// It has more, and does not send it.
-    #[error("{topic} has said nothing for {seconds} s, and is not read to its end: is the broker, or its disk, slow?")]
+    #[error("topic {topic} has delivered nothing for {seconds} s although messages remain; check whether the broker or \
+         its disk is slow")]
     Silent {
-        /// The topic.
         topic: String,
-        /// For so long.
         seconds: u64,
     },
-    /// It moves, or was deleted.
-    #[error("the broker closed {topic}: it moves to another broker, or was unloaded or deleted")]
+    #[error("the broker closed topic {topic}, which was moved to another broker, unloaded or deleted")]
     Closed {
-        /// The topic.
         topic: String,
     },
 }
 
 impl TopicError {
-    /// The broker's answer to whoever asks to be the only producer, and is the second.
+    /// Returns whether an exclusive producer was rejected because the topic already has a producer.
     pub fn is_taken(&self) -> bool {
         use pulsar::message::proto::ServerError as E;
         matches!(self, Self::Link(LinkError::Refused { code: E::ProducerFenced | E::ProducerBusy, .. }))
     }
 
-    /// The topic's policies or permissions refuse it, and would do so again.
+    /// Returns whether the topic's policies or permissions deny the request, so that retrying is pointless.
     pub fn is_forbidden(&self) -> bool {
         use pulsar::message::proto::ServerError as E;
         matches!(self, Self::Link(LinkError::Refused { code: E::NotAllowedError | E::AuthorizationError, .. }))
@@ -66,7 +61,7 @@ fn words(error: &LinkError) -> String {
 }
 
 impl Cluster {
-    /// The one of `[pulsar]`.
+    /// Builds the connection settings from the `[pulsar]` section.
     pub fn of(pulsar: &cloud::Pulsar) -> Result<Self, TopicError> {
         let connector = Connector {
             credentials: Credentials::from(pulsar),
@@ -78,12 +73,12 @@ impl Cluster {
         Ok(Self(wire::Cluster { connector, service: (Address::parse(&pulsar.service)?, None) }))
     }
 
-    /// The cluster, for callers that look up topics and connect themselves.
+    /// Returns the underlying cluster, for callers that look up topics and connect themselves.
     pub(super) fn brokers(&self) -> &wire::Cluster {
         &self.0
     }
 
-    /// A connection to the broker of `topic`, which must not be partitioned.
+    /// Connects to the broker that owns `topic`. Fails if the topic is partitioned.
     pub async fn connect_to(&self, topic: &str) -> Result<Connection, TopicError> {
         let mut pool = Pool::new(&self.0);
         match pool.partitions(topic).await? {
@@ -92,14 +87,14 @@ impl Cluster {
         }
     }
 
-    /// How many partitions `topic` has; 0: it is whole, or is not there.
+    /// Returns the partition count of `topic`, or 0 if it is not partitioned or does not exist.
     pub async fn partitions(&self, topic: &str) -> Result<u32, TopicError> {
         Ok(Pool::new(&self.0).partitions(topic).await?)
     }
 }
 
 /// A received entry: its position in the topic, and its content or the reason why it cannot be read.
-pub type Came = (Place, Result<Payload, Unreadable>);
+pub type Came = (Position, Result<Payload, Unreadable>);
 
 /// Returns an entry and the number of permits that the broker counts for it. Fails if the entry was damaged in transit; the
 /// broker sends it again on a new connection.
@@ -107,26 +102,28 @@ pub(super) fn take(broker: &str, Entry { to, counted, payload }: Entry) -> Resul
     if payload == Err(Unreadable::Checksum)
         && !DAMAGED.lock().unwrap_or_else(PoisonError::into_inner).lies_there(&to.message_id)
     {
-        let reason = "a message was damaged on its way".to_owned();
+        let reason = "a message was corrupted in transit".to_owned();
         return Err(LinkError::Lost { broker: broker.to_owned(), reason });
     }
-    Ok(((Place::from(&to.message_id), payload), counted.unwrap_or(1)))
+    Ok(((Position::from(&to.message_id), payload), counted.unwrap_or(1)))
 }
 
-/// Tells messages that were damaged on their way from those that lie in the topic with a wrong checksum. The first are right when they come
-/// again. The second anybody can send: a broker does not check what stands behind metadata of its own kind (Pulsar 4.0.7,
-/// `Commands.hasChecksum`). Once there was one of these, no other is asked for again.
+/// Distinguishes messages corrupted in transit from messages stored with a wrong checksum.
+///
+/// The former are intact when redelivered. Any producer can create the latter, because the broker does not check what
+/// follows broker-style metadata (Pulsar 4.0.7, `Commands.hasChecksum`). Once a stored one has been seen, no further
+/// message is requested again.
 #[derive(Debug)]
 struct Damaged {
     last: Option<(u64, u64)>,
     lie_there: bool,
 }
 
-/// One for all topics, because it costs a connection to have a message come again.
+/// Shared by all topics, because each redelivery of a corrupt message costs a reconnect.
 static DAMAGED: Mutex<Damaged> = Mutex::new(Damaged { last: None, lie_there: false });
 
 impl Damaged {
-    /// Whether the one that has come now would come so again.
+    /// Records a checksum failure, and returns whether a redelivery would presumably fail too.
     fn lies_there(&mut self, id: &MessageIdData) -> bool {
         let place = Some((id.ledger_id, id.entry_id));
         self.lie_there |= self.last == place;

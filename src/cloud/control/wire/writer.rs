@@ -1,4 +1,4 @@
-//! Messages into one topic, one after the other, each with Pulsar's receipt.
+//! Writes messages to one topic sequentially, waiting for Pulsar's receipt after each.
 
 use std::time::Duration;
 
@@ -16,32 +16,28 @@ use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::requests::{last_sequence, producer};
 use tidegate_pulsar::wire::{Connection, Frame, LinkError};
 
-/// Messages that wait to be written; callers wait behind them.
+/// Capacity of the queue of messages to write. Callers wait when it is full.
 const WAITING_MAX: usize = 16;
 
-/// Time for a receipt.
+/// Time limit for the broker's send receipt.
 const RECEIPT_MAX: Duration = Duration::from_secs(15);
 
-/// A producer's number on its connection.
+/// Producer ID of the single producer on each connection.
 pub(super) const PRODUCER: u64 = 1;
 
-/// Why a message has no receipt.
+/// The reason why a message got no send receipt.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotWritten {
-    /// It was not stored.
+    /// The message was definitely not stored.
     #[error("cannot write to {topic}: {why}")]
     No {
-        /// The topic.
         topic: String,
-        /// What happened.
         why: String,
     },
-    /// It may have been stored.
-    #[error("it is not known whether {topic} has it: {why}")]
+    /// The message may or may not have been stored.
+    #[error("it is unknown whether {topic} stored the message: {why}")]
     Unknown {
-        /// The topic.
         topic: String,
-        /// What happened.
         why: String,
     },
 }
@@ -51,18 +47,14 @@ struct Order {
     done: oneshot::Sender<Result<(), NotWritten>>,
 }
 
-/// A message to be written.
 #[derive(Clone, Debug)]
 pub struct Outgoing {
-    /// Its key.
     pub key: String,
-    /// Its properties.
     pub properties: Vec<(&'static str, String)>,
-    /// What it holds.
     pub payload: Bytes,
 }
 
-/// Writes to one topic. Clones share it.
+/// Handle for writing to one topic. Clones share the same producer.
 #[derive(Clone, Debug)]
 pub struct Writer {
     topic: String,
@@ -70,7 +62,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// A writer, and its work, which ends with `stop`. Connects when there is something to write.
+    /// Returns a writer and the future that drives it until `stop` is canceled. Connects on first use.
     pub fn new(
         cluster: Cluster,
         topic: String,
@@ -82,9 +74,9 @@ impl Writer {
         (Self { topic, orders }, work.run(waiting, stop))
     }
 
-    /// Writes one message; waits for the receipt, at most about half a minute.
+    /// Writes one message and waits for its receipt, which times out after about 30 seconds.
     pub async fn write(&self, message: Outgoing) -> Result<(), NotWritten> {
-        let stopped = || NotWritten::No { topic: self.topic.clone(), why: "the process stops".to_owned() };
+        let stopped = || NotWritten::No { topic: self.topic.clone(), why: "the process is shutting down".to_owned() };
         let (done, answer) = oneshot::channel();
         self.orders.send(Order { message, done }).await.map_err(|_| stopped())?;
         answer.await.unwrap_or_else(|_| Err(stopped()))
@@ -157,7 +149,7 @@ pub(super) async fn open_producer(
     Ok((connection, name))
 }
 
-/// Waits, for `limit` at most, until message `sequence` of the connection's producer is stored.
+/// Waits up to `limit` for the receipt of message `sequence`.
 pub(super) async fn receipt(
     connection: &mut Connection,
     topic: &str,
@@ -183,7 +175,7 @@ pub(super) async fn receipt(
     tokio::time::timeout(limit, stored).await.unwrap_or_else(|_| Err(slow()))
 }
 
-/// Keeps an open connection alive while there is nothing to write; one that is lost is forgotten.
+/// Keeps an idle connection alive, and drops it if it is lost.
 async fn idle(open: &mut Option<Open>) {
     let Some(Open { connection, .. }) = open else { return std::future::pending().await };
     let is_closed = match connection.next().await {
@@ -196,7 +188,7 @@ async fn idle(open: &mut Option<Open>) {
     }
 }
 
-/// Appends the frame of `message`, as number `sequence` of a producer.
+/// Appends the send frame for `message`. `sender` is the producer ID, producer name and sequence ID.
 pub fn append(out: &mut BytesMut, sender: (u64, &str, u64), publish_time_ms: u64, message: &Outgoing) {
     let properties = message.properties.iter();
     let like = MessageMetadata {
@@ -207,7 +199,7 @@ pub fn append(out: &mut BytesMut, sender: (u64, &str, u64), publish_time_ms: u64
     append_like(out, sender, publish_time_ms, &like, &message.payload);
 }
 
-/// The same with key, properties and event time of `like`.
+/// Like [`append`], but copies the key, properties and event time from `like`.
 pub fn append_like(
     out: &mut BytesMut,
     (producer_id, name, sequence_id): (u64, &str, u64),
@@ -225,7 +217,7 @@ pub fn append_like(
         ..Sender { producer_id, name, publish_time_ms }.metadata(sequence_id)
     };
     frame::message(out, send, |out| {
-        // BytesMut grows, so there is always room.
+        // Encoding cannot fail, because `BytesMut` grows as needed.
         let _ = metadata.encode(out);
         data
     });

@@ -1,77 +1,76 @@
-//! Updates whose parts are coming: which part is the next of which, what is over, and what may be acknowledged. [pure]
+//! Tracks model updates that arrive in parts: which part comes next, which updates are closed, and what may be
+//! acknowledged. [pure]
 //!
-//! Whoever publishes may die between two parts, send them twice, or send several updates at once; and the broker sends
-//! everything again that was not acknowledged. Acknowledging is cumulative: nothing from the first part of an update on that
-//! is not over.
+//! A publisher may crash between parts, send parts twice, or interleave several updates. The broker also redelivers
+//! everything unacknowledged. Acknowledgments are cumulative, so they stop before the first part of any open update.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Updates that are open at once: each holds a model on disk. One more ends the one that was silent longest.
+/// Maximum number of open updates, each of which holds a model on disk. Opening another one closes the one that has
+/// been idle longest.
 pub const OPEN_MAX: usize = 4;
 
-/// Most parts of an update: a gibibyte in parts of 64 KiB, and its manifest.
+/// Maximum number of parts per update: 1 GiB in parts of 64 KiB, plus the manifest.
 pub const PARTS_MAX: u32 = (1 << 14) + 1;
 
-/// An update of which nothing has come for so long is over.
+/// Time without a new part after which an update is closed, in milliseconds.
 pub const SILENT_MS_MAX: u64 = 600_000;
 
-/// Updates that are over and remembered: their parts that still come are passed over.
+/// Number of closed updates to remember, so that their late parts are skipped.
 const CLOSED_MAX: usize = 256;
 
-/// Longest name of an update, in bytes.
+/// Maximum length of an update's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// Where a message lies in the topic.
+/// Position of an entry in the updates topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
-    /// Ledger.
     pub ledger: u64,
-    /// Entry in it.
     pub entry: u64,
 }
 
-/// What a message says that it is.
+/// The properties that identify a message as one part of an update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// Names the update.
+    /// Name of the update.
     pub update: String,
-    /// From 0, the manifest.
+    /// Zero-based index of this part. Part 0 is the manifest.
     pub part: u32,
-    /// How many there are.
+    /// Total number of parts.
     pub parts: u32,
 }
 
 impl Part {
-    /// Reads the properties of a message; the error is a sentence.
+    /// Parses a message's properties. The error is a complete message for the publisher.
     pub fn of<'p>(property: impl Fn(&str) -> Option<&'p str>) -> Result<Self, String> {
         let text = |name: &str| property(name).ok_or_else(|| format!("the message has no property {name}"));
         let number = |name: &str| {
             let value = text(name)?;
-            value.parse::<u32>().map_err(|_| format!("the property {name} is no number"))
+            value.parse::<u32>().map_err(|_| format!("the property {name} is not a number"))
         };
         let update = text(super::UPDATE)?;
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
         if !(1..=NAME_BYTES_MAX).contains(&update.len()) || !update.bytes().all(plain) {
-            return Err(format!("{} is not 1 to {NAME_BYTES_MAX} letters, digits and -_.", super::UPDATE));
+            return Err(format!("the property {} must be 1 to {NAME_BYTES_MAX} letters, digits and -_.", super::UPDATE));
         }
         let (part, parts) = (number(super::PART)?, number(super::PARTS)?);
         if !(1..=PARTS_MAX).contains(&parts) || part >= parts {
-            return Err(format!("part {part} of {parts}: there are 1 to {PARTS_MAX}, counted from 0"));
+            return Err(format!("invalid part {part} of {parts}; an update has 1 to {PARTS_MAX} parts, numbered from 0"));
         }
         Ok(Self { update: update.to_owned(), part, parts })
     }
 }
 
-/// What to do with a part.
+/// The action to take for a received part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// It was here before, or its update is over.
+    /// Skip the part, because it is a duplicate or its update is closed.
     Pass,
-    /// A manifest; its update is open now. Another one may be over because of it.
+    /// The part is a manifest and opens its update. Holds the name of the update that was closed to make room, if any.
     Begin(Option<String>),
-    /// The next bytes, and whether they are the last ones.
+    /// The part is the next piece of the file. Holds whether it is the last one.
     Data(bool),
-    /// Parts before it are missing: the update is over.
+    /// Earlier parts are missing, so the update is closed.
     Gap,
 }
 
@@ -83,17 +82,16 @@ struct Open {
     heard_ms: u64,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Desk {
     open: BTreeMap<String, Open>,
     closed: VecDeque<String>,
-    /// Entries that were taken and are not acknowledged.
+    /// Entries that have been handled but not acknowledged.
     taken: VecDeque<Entry>,
 }
 
 impl Desk {
-    /// Takes a part that lies at `at`.
+    /// Records a part from the entry at `at`, and returns what to do with it.
     pub fn take(&mut self, part: &Part, at: Entry, now_ms: u64) -> Step {
         if self.closed.contains(&part.update) {
             return Step::Pass;
@@ -120,7 +118,7 @@ impl Desk {
         }
     }
 
-    /// An update is over; what still comes of it is passed over.
+    /// Closes an update, so that its remaining parts are skipped.
     pub fn close(&mut self, update: &str) {
         self.open.remove(update);
         if self.closed.len() >= CLOSED_MAX {
@@ -129,7 +127,7 @@ impl Desk {
         self.closed.push_back(update.to_owned());
     }
 
-    /// Updates of which nothing has come for too long; they are over.
+    /// Closes the updates that have been idle for too long, and returns their names.
     pub fn silent(&mut self, now_ms: u64) -> Vec<String> {
         let is_silent = |open: &Open| now_ms.saturating_sub(open.heard_ms) > SILENT_MS_MAX;
         let over: Vec<String> =
@@ -138,14 +136,14 @@ impl Desk {
         over
     }
 
-    /// All of the entry was taken.
+    /// Records that all messages of an entry have been handled.
     pub fn done(&mut self, at: Entry) {
         if self.taken.back() < Some(&at) {
             self.taken.push_back(at);
         }
     }
 
-    /// Up to where the topic can be acknowledged, if that is further than before.
+    /// Returns the newest entry that may be acknowledged, if it has advanced since the last call.
     pub fn acknowledge(&mut self) -> Option<Entry> {
         let first = self.open.values().map(|open| open.first).min();
         let mut last = None;
@@ -217,7 +215,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes: nothing of an update that is not over is acknowledged, and once all are over everything is.
+        /// For any input, unfinished updates are never acknowledged, and everything is acknowledged once all have
+        /// finished.
         #[test]
         fn only_what_is_over_is_acknowledged(
             steps in prop::collection::vec((0..6u8, 0..4u32, prop::bool::weighted(0.1), 0..400_000u64), 1..200),

@@ -1,4 +1,4 @@
-//! A model that an update only names: fetched from a place that the configuration allows.
+//! Fetches a model file that an update refers to by URL, from a location that `models.sources` allows.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,40 +14,33 @@ use super::super::upload::nameless;
 use tidegate_common::security::tls;
 use tidegate_config::cloud;
 
-/// Time for all of it.
+/// Time limit for a whole download.
 const FETCH_MAX: Duration = Duration::from_secs(3600);
 
-/// Time for a server's answer to begin.
+/// Time limit for the server to start its response.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
-/// Why it is not here.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// The configuration does not allow it.
-    #[error("{0} is in none of the places of models.sources; put the model into one of them, or send it in parts")]
+    #[error("the URL {0} is not covered by models.sources; move the model to an allowed location, or send it in parts")]
     NotAllowed(String),
-    /// It is not there.
-    #[error("{url} cannot be read: {why}; is it there, and may this process read it?")]
+    /// A permanent failure, such as a missing file.
+    #[error("cannot read {url}: {why}; check that the file exists and that this process may read it")]
     Unreadable {
-        /// Where it should be.
         url: String,
-        /// The answer.
         why: String,
     },
-    /// It may be there later.
-    #[error("{url} cannot be reached: {why}")]
+    /// A transient failure that is worth retrying.
+    #[error("cannot reach {url}: {why}")]
     Unreachable {
-        /// Where it should be.
         url: String,
-        /// What happened.
         why: String,
     },
-    /// It cannot be published.
     #[error(transparent)]
     Publish(#[from] PublishError),
 }
 
-/// Fetches `url`, which must have `size` bytes, into a file without a name. Blocks.
+/// Downloads `url`, which must have `size` bytes, into an anonymous file. Does blocking I/O.
 pub fn fetch(url: &str, config: &cloud::Models, size: u64) -> Result<File, SourceError> {
     let sources = &config.sources;
     let not_allowed = || SourceError::NotAllowed(url.chars().take(200).collect());
@@ -65,7 +58,7 @@ pub fn fetch(url: &str, config: &cloud::Models, size: u64) -> Result<File, Sourc
     if found == size { Ok(to) } else { Err(PublishError::Size { found, size }.into()) }
 }
 
-/// The file, wherever links lead, as long as that is below the place that is allowed.
+/// Opens a local file, provided that it is inside an allowed directory after resolving symlinks.
 fn file(url: &str, path: &str, sources: &[String]) -> Result<File, SourceError> {
     let failed = |e: io::Error| SourceError::Unreadable { url: url.to_owned(), why: e.to_string() };
     let real = PathBuf::from(path).canonicalize().map_err(failed)?;
@@ -75,10 +68,10 @@ fn file(url: &str, path: &str, sources: &[String]) -> Result<File, SourceError> 
     }
     let file = File::open(real).map_err(failed)?;
     let is_file = file.metadata().map_err(failed)?.is_file();
-    if is_file { Ok(file) } else { Err(failed(io::Error::other("it is no file"))) }
+    if is_file { Ok(file) } else { Err(failed(io::Error::other("not a regular file"))) }
 }
 
-/// Follows no redirect: it could lead anywhere.
+/// Starts an HTTPS download. Redirects are not followed, because they could lead outside `models.sources`.
 fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError> {
     let unreachable = |why: String| SourceError::Unreachable { url: url.to_owned(), why };
     let roots = match ca_file {
@@ -88,7 +81,7 @@ fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError
             RootCerts::from(authorities.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>())
         }
     };
-    // The provider is named because ureq without one panics at the first https request.
+    // Set the crypto provider explicitly, or ureq panics on the first HTTPS request.
     let tls = TlsConfig::builder()
         .root_certs(roots)
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -105,8 +98,8 @@ fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError
     let answer = agent.get(url).call().map_err(|e| unreachable(e.to_string()))?;
     match answer.status().as_u16() {
         200 => Ok(Box::new(answer.into_body().into_reader())),
-        status @ (408 | 429 | 500..) => Err(unreachable(format!("it answers {status}"))),
-        status => Err(SourceError::Unreadable { url: url.to_owned(), why: format!("it answers {status}") }),
+        status @ (408 | 429 | 500..) => Err(unreachable(format!("the server responded with status {status}"))),
+        status => Err(SourceError::Unreadable { url: url.to_owned(), why: format!("the server responded with status {status}") }),
     }
 }
 
@@ -183,7 +176,7 @@ mod tests {
                 stream.conn.send_close_notify();
                 stream.flush().unwrap();
             }
-            // One that trusts the public authorities alone ends in the middle of the greeting.
+            // A client that trusts only public CAs aborts the TLS handshake.
             let connection = rustls::ServerConnection::new(server).unwrap();
             let mut stream = rustls::StreamOwned::new(connection, listener.accept().unwrap().0);
             assert!(stream.read(&mut [0; 1024]).is_err());

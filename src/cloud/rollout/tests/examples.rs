@@ -1,4 +1,4 @@
-//! Single stories.
+//! Tests individual rollout scenarios.
 
 use super::world::{node, rollout, target};
 use crate::rollout::{
@@ -20,7 +20,7 @@ fn lead(state: &mut Rollouts, now: u64, what: What) -> Result<usize, Void> {
     at(now, state, Author::Controller { epoch: 1, name: "cloud-a".into() }, what)
 }
 
-/// A draft of the default plan with so many nodes.
+/// Creates a draft rollout with `plan` and `nodes` nodes.
 fn draft(nodes: u8, plan: Plan) -> Rollouts {
     let mut state = Rollouts::default();
     lead(&mut state, 0, What::Claimed).unwrap();
@@ -50,7 +50,7 @@ fn progress(state: &Rollouts) -> Progress {
     state.progress(&rollout(0)).unwrap()
 }
 
-/// So many of those that have not spoken speak.
+/// Reports `verdict` for up to `most` nodes that have not reported yet.
 fn report(state: &mut Rollouts, now: u64, most: usize, verdict: Verdict) {
     let reports: Vec<NodeReport> = state
         .outstanding()
@@ -109,7 +109,7 @@ fn the_line_is_the_same_for_ever_and_another_one_for_every_roll_out() {
     assert_eq!(lines, LINES);
 }
 
-/// Written by the first version; nodes must not change places in the middle of a roll-out.
+/// Recorded with the first release. The order of nodes must not change during a rollout.
 const LINES: [&str; 3] = ["gateway-42", "gateway-72", "gateway-28"];
 
 #[test]
@@ -121,7 +121,7 @@ fn a_failure_past_the_threshold_puts_the_exposed_nodes_back_under_a_higher_numbe
     report(&mut state, MINUTE, 1, Verdict::Failure);
     let decided = state.decide(MINUTE);
     let [What::Aborted { reason, .. }] = &decided[..] else { panic!("{decided:?}") };
-    assert_eq!(reason, "1 of 2 exposed nodes failed; at most 100 and 5 % may");
+    assert_eq!(reason, "1 of 2 exposed nodes failed; the limits are 100 nodes and 5 %");
     assert_eq!(lead(&mut state, MINUTE, decided[0].clone()), Ok(2));
     let after = state.assignment(&exposed[0]).unwrap();
     assert!(after.number > before.number && after.target.is_none());
@@ -172,7 +172,7 @@ fn nodes_that_are_away_hold_nobody_up_once_they_are_known_to_be_and_count_when_t
     report(&mut state, 0, 1, Verdict::Success);
     assert_eq!((progress(&state).absent, progress(&state).succeeded), (1, 9));
     lead(&mut state, MINUTE, What::Completed { rollout: rollout(0) }).unwrap();
-    // The last one, weeks later, has its assignment still.
+    // The last node still has its assignment weeks later.
     assert_eq!(state.outstanding().count(), 1);
     report(&mut state, 1_000_000 * MINUTE, 1, Verdict::Success);
     assert_eq!(state.outstanding().count(), 0);
@@ -251,7 +251,7 @@ fn limits_are_kept() {
     for n in 0..=DRAFTS_MAX as u8 {
         operator(&mut state, create(n)).unwrap();
     }
-    let ended = Stage::Aborted { reason: "it was the oldest of too many drafts".to_owned() };
+    let ended = Stage::Aborted { reason: "the limit of drafts was reached, and this was the oldest".to_owned() };
     assert_eq!(state.progress(&rollout(0)).unwrap().stage, ended);
     assert_eq!(state.progress(&rollout(1)).unwrap().stage, Stage::Draft);
     let mut state = Rollouts::default();
@@ -268,7 +268,7 @@ fn limits_are_kept() {
     assert!(matches!(operator(&mut state, What::Aborted { rollout: rollout(1), reason }), Err(Void::Malformed(_))));
 }
 
-/// A roll-out to one node, begun.
+/// Creates and starts a rollout to one node.
 fn run(state: &mut Rollouts, n: u8, rollback: bool) -> Result<usize, Void> {
     let (reason, audience) = (String::new(), Audience::default());
     let target = (!rollback).then(|| target(0, 1));
@@ -313,7 +313,7 @@ fn a_draft_that_nobody_starts_is_ended_after_a_day_and_nobody_joins_it() {
     assert_eq!(lead(&mut state, MINUTE + DRAFT_MS_MAX, decided), Ok(0));
 }
 
-/// The lead had nothing to say for a week, or nobody had led yet.
+/// The leader logged nothing for a week, or there has been no leader yet.
 #[test]
 fn a_draft_has_its_day_however_long_the_lead_has_said_nothing() {
     let week = 7 * DRAFT_MS_MAX;
@@ -357,7 +357,7 @@ fn what_stands_for_those_that_come_later_is_remembered_longest() {
     assert_eq!((state.to_join(&node(200), &[]), state.ids().count()), (Some(&rollout(0)), ROLLOUTS_MAX));
 }
 
-/// One node says this of its assignment.
+/// Reports `verdict` from one node for assignment `number`.
 fn says(state: &mut Rollouts, number: u64, verdict: Verdict) {
     let report = NodeReport { node: node(1), number, model: None, verdict, reason: String::new() };
     assert!(state.is_news(&report), "{number} {verdict:?}");
@@ -389,14 +389,15 @@ fn an_abort_puts_back_what_the_node_ran_well_and_not_what_failed_there() {
     let number = assign(&mut state, 2);
     says(&mut state, number, Verdict::Failure);
     assert_eq!(push_and_abort(&mut state, 1), Some(target(0, 1)), "2 failed there");
-    // It is put back and aborted again before it could say anything: the first roll-out's document does not come back.
+    // The node is reverted and the next rollout is aborted before it reports. The first rollout's document does not
+    // return.
     assert_eq!(push_and_abort(&mut state, 2), Some(target(0, 1)));
-    // What it was to run and has not spoken of stands: it was away.
+    // An assignment without a report stays valid, because the node was offline.
     let number = assign(&mut state, 3);
     assert_eq!(push_and_abort(&mut state, 3), Some(target(0, 3)));
     says(&mut state, number, Verdict::Success);
     assert_eq!(push_and_abort(&mut state, 4), Some(target(0, 3)));
-    // What ran well and fails later is nothing to go back to, nor what is told late to have failed.
+    // A document is no revert target if it fails after an initial success, or if its failure is reported late.
     let number = state.assignment(&node(1)).unwrap().number;
     says(&mut state, number, Verdict::Success);
     let number = assign(&mut state, 4);
@@ -419,19 +420,20 @@ fn numbers_go_on_above_what_nodes_remember_of_a_log_that_was_lost() {
         NodeReport { node: two.clone(), number: 3, model: None, verdict: Verdict::Success, reason: String::new() };
     operator(&mut state, What::Reported { reports: vec![report] }).unwrap();
     let number = |state: &Rollouts, of: &NodeId| state.assignment(of).unwrap().number;
-    // What was not spoken of is refused as older: it goes out again under a new number. What was is decided.
+    // An unreported assignment would be rejected as outdated, so it is resent under a new number. A reported one is
+    // final.
     assert_eq!(operator(&mut state, What::Raised { index: 5_000 }), Ok(1));
     assert_eq!((number(&state, &one), number(&state, &two), state.index()), (5_001, 3, 5_001));
     operator(&mut state, What::Assigned { nodes: vec![two.clone()], target: None }).unwrap();
     assert_eq!(number(&state, &two), 5_002);
-    // The log is past what a node took, its assignment is not.
+    // The log is past the number that a node accepted, but the node's assignment is not.
     assert_eq!(operator(&mut state, What::Raised { index: 5_001 }), Ok(1));
     assert_eq!((number(&state, &one), number(&state, &two), state.index()), (5_003, 5_002, 5_003));
     let too_far = operator(&mut state, What::Raised { index: RAISED_MAX + 1 }).unwrap_err();
     assert!(too_far.to_string().contains("keyring of a higher epoch"), "{too_far}");
 }
 
-/// The log of a version before has no beginning, and begins as it did.
+/// A log written by an earlier release has no start marker and is read as before.
 #[test]
 fn a_log_that_does_not_begin_with_its_beginning_is_taken_and_says_so() {
     let mut state = Rollouts::default();
@@ -455,7 +457,7 @@ fn a_plan_that_cannot_be_followed_is_refused() {
     assert_eq!(with(|p| p.waves[0].soak_ms = u64::MAX), Err(PlanError::Soak(u64::MAX)));
 }
 
-/// Written by the first version; every later one must read it.
+/// These events were written by the first release, and every later release must read them.
 #[test]
 fn the_golden_events_are_read() {
     let golden = [

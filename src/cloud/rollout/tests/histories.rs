@@ -13,9 +13,9 @@ const NODES: u8 = 14;
 #[derive(Clone, Debug)]
 enum Step {
     Create(u8, u8, Plan),
-    /// Of a version of a model in a mode.
+    /// Creates a rollout of a model version in a given mode.
     CreateModel(u8, (u8, u8, u8), Plan),
-    /// A node fails by what it measures.
+    /// A node's measurements violate a gate.
     Gate(usize, u8),
     Enrol(u8, u8, u8),
     Start(u8),
@@ -26,7 +26,7 @@ enum Step {
     Abort(u8),
     Depart(u8),
     Assign(u8, u8),
-    /// A version of a model in a mode.
+    /// Assigns a model version in a given mode.
     Model(u8, (u8, u8, u8)),
     Raise(u8),
     Read(usize, usize),
@@ -72,7 +72,7 @@ fn plan() -> impl Strategy<Value = Plan> {
     )
 }
 
-/// Wrong by up to a minute, or by up to a year.
+/// Generates a clock error of up to a minute or up to a year.
 fn skew() -> impl Strategy<Value = i64> {
     prop_oneof![-60_000..60_000i64, -31_536_000_000..31_536_000_000i64]
 }
@@ -159,7 +159,7 @@ fn play(world: &mut World, step: &Step) {
             }
         }
         Step::Time(ms) => world.now += ms,
-        // A controller measures with a clock that runs on; another life of it may find another one.
+        // A controller's clock is monotonic, so its skew can change only across a restart.
         Step::Skew(clock, ms) => {
             if *clock > 0 {
                 world.die(*clock - 1);
@@ -169,7 +169,7 @@ fn play(world: &mut World, step: &Step) {
     }
 }
 
-/// Operators do their part: what waits for them is approved, what is paused is aborted.
+/// Acts as the operators: approves waiting waves and aborts paused rollouts.
 fn ends(world: &mut World) {
     for r in 0..ROLLOUTS {
         (0..5).for_each(|wave| world.operator(What::Approved { rollout: rollout(r), wave }));
@@ -236,7 +236,7 @@ fn a_bad_push_stops_in_its_first_wave() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: cases(CASES), max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
-    /// The model checks every event; see there.
+    /// The reference model checks every event; see `Model::check`.
     fn whatever_happens(steps in prop::collection::vec(step(), 1..120)) {
         played();
         let mut world = World::default();
@@ -250,7 +250,7 @@ proptest! {
             let left = progress.exposed == 0 || progress.failed > 0;
             prop_assert!(progress.stage != Stage::Running || left, "{:?}", progress);
         }
-        // Whoever reads the log has the same; what is appended twice changes nothing.
+        // Every reader of the log reaches the same state, and duplicate events change nothing.
         let mut reader = Rollouts::default();
         let looked_at = 1 + world.log.len() / 20;
         for (i, event) in world.log.iter().enumerate() {
@@ -268,7 +268,7 @@ proptest! {
         prop_assert_eq!(counts(&reader), counts(&world.truth));
     }
 
-    /// A controller dies after every write of it, and another one goes on.
+    /// The controller crashes after each of its writes, and another takes over.
     fn controllers_die(
         plan in plan(), nodes in 1..25u8, failing in 0..3u8, offline in prop::collection::btree_set(0..25u8, 0..5),
     ) {
@@ -297,12 +297,12 @@ proptest! {
             world.now += 1_000_000;
             world.read(c, usize::MAX);
             world.decide(c, false);
-            // The one before it has not noticed anything, and tries as well.
+            // The previous leader is unaware of the takeover and also tries to decide.
             world.decide(1 - c, true);
         }
         let progress = world.truth.progress(&rollout(0)).unwrap();
         let paused = plan.on_failure == OnFailure::Pause && progress.paused.is_some();
-        // All of a wave may be away, and nobody has succeeded then.
+        // If a whole wave is offline, no node has succeeded.
         let nobody = progress.succeeded == 0 && progress.absent > 0;
         prop_assert!(!progress.stage.is_active() || paused || nobody, "{:?}", progress);
         ends(&mut world);
@@ -310,7 +310,7 @@ proptest! {
         prop_assert!(!world.truth.progress(&rollout(0)).unwrap().stage.is_active());
     }
 
-    /// One lead measures the soak alone; when another follows, what was not in the log is measured again.
+    /// A leader measures the soak time on its own. Its successor measures again any time that is not in the log.
     fn clocks_are_wrong(
         skews in prop::array::uniform3(skew()), soak_ms in 0..100_000u64, part in 0..=100u64, resumed in any::<bool>(),
     ) {
@@ -325,7 +325,8 @@ proptest! {
         world.read(0, usize::MAX);
         world.resend(0);
         (0..4).for_each(|n| world.deliver(&node(n)));
-        // One of the two speaks; the other departs, and enough have succeeded by an operator's word, on his clock.
+        // One of the two nodes reports. An operator removes the other, so the wave has enough successes at a time from
+        // the operator's clock.
         world.take_report(0, 0, true);
         match resumed {
             true => (0..4).map(node).filter(|n| world.truth.is_outstanding(n)).collect::<Vec<_>>().into_iter()
@@ -339,7 +340,7 @@ proptest! {
         let advanced = |world: &World| world.truth.progress(&rollout(0)).unwrap().wave == 1;
         prop_assert_eq!(advanced(&world), soak_ms * part / 100 == soak_ms);
         if !advanced(&world) {
-            // The first one is gone; the second begins where the log ends.
+            // The first leader is gone, and the second starts at the end of the log.
             world.read(1, usize::MAX);
             world.claim(1);
             tick(&mut world, 1);
@@ -349,7 +350,7 @@ proptest! {
         }
     }
 
-    /// Something that works nowhere.
+    /// Rolls out a target that fails on every node.
     fn a_bad_push(
         plan in plan(), nodes in 1..40u8, steps in prop::collection::vec(step(), 0..60), mode in prop::option::of(0..2u8),
     ) {
@@ -364,7 +365,7 @@ proptest! {
         world.operator(What::Started { rollout: rollout(0) });
         let most = (usize::from(nodes) * share as usize).div_ceil(ALL_PPM as usize).max(1);
         for step in &steps {
-            // Nobody declares it passed, and nobody joins or leaves.
+            // Skips steps that pass the wave manually or change the set of nodes.
             if !matches!(step, Step::Pass(0, _) | Step::Enrol(..) | Step::Depart(_) | Step::Create(..) | Step::CreateModel(..)) {
                 play(&mut world, step);
             }
@@ -375,7 +376,7 @@ proptest! {
         let progress = world.truth.progress(&rollout(0)).unwrap();
         prop_assert!(progress.exposed <= most, "{:?}", progress);
         prop_assert!(matches!(progress.stage, Stage::Aborted { .. }) || progress.failed > 0, "{:?}", progress);
-        // Nobody runs it.
+        // No gateway runs the bad target.
         prop_assert!(world.gateways.values().all(|g| g.running != Some(target(8, 1))));
         prop_assert!(world.gateways.values().all(|g| g.models.values().all(|version| *version != 3)));
     }

@@ -1,4 +1,4 @@
-//! Roll-outs under random histories, with two controllers that die at every step, and at full size.
+//! Tests rollouts with random histories, with two controllers that crash at every step, and at full fleet size.
 
 mod examples;
 mod histories;

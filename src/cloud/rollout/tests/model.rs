@@ -1,4 +1,4 @@
-//! What a roll-out may do, told in the simplest way from the events alone: sets of nodes and what each of them has.
+//! Reference model of rollouts. It derives sets of nodes and their assignments from the events alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,32 +14,31 @@ struct Had {
     said: Option<Verdict>,
 }
 
-/// What a number means: a document and models.
+/// The document and models that an assignment number stands for.
 type Meaning = (Option<Digest>, Vec<ModelAssigned>);
 
 #[derive(Default)]
 pub struct Model {
-    /// What every node was assigned, oldest first, and what it said of it. Of those it never spoke of the newest is kept.
+    /// Each node's assignments and verdicts, oldest first. Only the newest unreported assignment is kept.
     has: BTreeMap<NodeId, Vec<Had>>,
-    /// What every number means.
     meaning: BTreeMap<(NodeId, u64), Meaning>,
-    /// By roll-out: its exposed nodes.
+    /// The exposed nodes of each rollout.
     exposed: BTreeMap<RolloutId, BTreeSet<NodeId>>,
     pub members: BTreeMap<RolloutId, BTreeSet<NodeId>>,
     waves: BTreeMap<RolloutId, usize>,
-    /// What every node was assigned of each model.
+    /// Each node's assignment history per model.
     models: ModelsHad,
     lead: (u64, String),
 }
 
 impl Model {
-    /// What a node was told, by whomever, must be what the log said at that place.
+    /// Asserts that an assignment sent by any controller matches the log at that position.
     pub fn sent(&self, node: &NodeId, sent: &Assignment) {
         let meaning = (sent.target, sent.models.clone());
         assert_eq!(self.meaning.get(&(node.clone(), sent.number)), Some(&meaning), "{node} {}", sent.number);
     }
 
-    /// After `event` gave `result` and `state`; the event's place in the log is the state's index.
+    /// Checks the `result` and `state` that `event` produced. The state's index is the event's position in the log.
     pub fn check(&mut self, event: &Event, result: &Result<Vec<NodeId>, Void>, state: &Rollouts) {
         let needs_lead = matches!(
             event.what,
@@ -95,18 +94,19 @@ impl Model {
                     self.exposed.values_mut().for_each(|e| e.retain(|n| n != node));
                 }
             }
-            // The same under a higher number.
+            // The same assignment under a higher number.
             What::Raised { .. } => {
                 changed.iter().for_each(|node| self.renumbered(node, state));
             }
-            // What is sent again means what it meant.
+            // A resent assignment keeps its content.
             What::Reported { reports } => reports.iter().for_each(|report| self.said(report)),
             _ => assert!(changed.is_empty(), "{event:?} changes {changed:?}"),
         }
         self.models_stay(state);
     }
 
-    /// A node gets the model, or without one the document. The document stays unless it has failed.
+    /// Assigns `model` to a node, or the document if there is no model. The current document stays unless it has
+    /// failed.
     fn given(&mut self, node: &NodeId, model: Option<&ModelAssigned>, target: Option<Digest>, state: &Rollouts) {
         let from = self.has.get(node).and_then(|had| had.last()).map_or(0, |had| had.number);
         let target = match model {
@@ -126,7 +126,7 @@ impl Model {
         }
     }
 
-    /// Whatever else happens to a node, its models stay in its assignment, but for those that have failed there.
+    /// Asserts that each node keeps its assigned models, except those that failed on it.
     fn models_stay(&self, state: &Rollouts) {
         for (node, models) in self.models.all() {
             let found = state.assignment(node).unwrap().models;
@@ -162,7 +162,7 @@ impl Model {
         self.meaning.insert((node.clone(), assignment.number), (assignment.target, assignment.models));
     }
 
-    /// Of the newest all counts, a failure more than a success; of others the first word.
+    /// Records a report. For the newest assignment a failure overrides a success; for older ones the first report wins.
     fn said(&mut self, report: &NodeReport) {
         if let Some(said) = &report.model {
             let now = self.has.get(&report.node).and_then(|had| had.last()).map_or(0, |had| had.number);
@@ -177,7 +177,7 @@ impl Model {
         }
     }
 
-    /// Where a node goes back to: the newest before its last assignment that has not failed.
+    /// Returns a node's revert target: the newest earlier assignment that has not failed.
     fn base(&self, node: &NodeId) -> Option<Digest> {
         let before = self.has.get(node).into_iter().flat_map(|had| had.iter().rev().skip(1));
         before.filter(|had| had.said != Some(Verdict::Failure)).map(|had| had.target).next().flatten()
@@ -244,12 +244,12 @@ impl Model {
         self.members.remove(id);
     }
 
-    /// How many nodes a roll-out that is not over has exposed.
+    /// Returns the number of nodes that an unfinished rollout has exposed.
     pub fn exposed(&self, id: &RolloutId) -> usize {
         self.exposed.get(id).map_or(0, BTreeSet::len)
     }
 
-    /// Nodes that something was assigned to.
+    /// Returns the nodes that have an assignment.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.has.keys()
     }

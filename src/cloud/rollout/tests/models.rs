@@ -1,4 +1,4 @@
-//! What nodes were assigned of each model, told in the simplest way: all of it, oldest first.
+//! Reference model of model assignments. It keeps each node's full history, oldest first.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use tidegate_fleet::artefact::{Mode, ModelAssigned};
 
 #[derive(Clone)]
 struct Had {
-    /// In force from this number to that one, or until now.
+    /// First assignment number for which this entry applies. It applies until `to`, or until now.
     from: u64,
     to: u64,
     uses: BTreeMap<Mode, ModelAssigned>,
-    /// What it is about.
+    /// The model version that this entry assigned.
     about: Option<ModelAssigned>,
     said: Option<Verdict>,
 }
@@ -20,7 +20,7 @@ struct Had {
 #[derive(Default)]
 pub struct ModelsHad(BTreeMap<NodeId, BTreeMap<Name, Vec<Had>>>);
 
-/// The newest before the last that has not failed.
+/// Returns the newest entry before the last that has not failed.
 fn base(had: &[Had]) -> (BTreeMap<Mode, ModelAssigned>, Option<ModelAssigned>) {
     let found = had.iter().rev().skip(1).find(|had| had.said != Some(Verdict::Failure));
     found.map_or_else(Default::default, |had| (had.uses.clone(), had.about.clone()))
@@ -34,7 +34,7 @@ fn push(
     if let Some(last) = had.last_mut() {
         last.to = until;
     }
-    // Of those that were never spoken of the newest is kept.
+    // Only the newest unreported entry is kept.
     if had.last().is_some_and(|last| last.said.is_none()) {
         let last = had.len() - 1;
         let mut i = 0;
@@ -48,7 +48,7 @@ impl ModelsHad {
         self.0.remove(node);
     }
 
-    /// `at`: the node's number until now, and the new one.
+    /// Records a model assignment. `at` holds the node's previous and new assignment numbers.
     pub fn given(&mut self, node: &NodeId, model: &ModelAssigned, at: (u64, u64)) {
         let had = self.0.entry(node.clone()).or_default().entry(model.name.clone()).or_default();
         let mut uses = match had.last() {
@@ -63,7 +63,7 @@ impl ModelsHad {
         push(had, at, (uses, Some(model.clone())));
     }
 
-    /// A roll-out of it is aborted.
+    /// Reverts the model after its rollout is aborted.
     pub fn taken_back(&mut self, node: &NodeId, name: &Name, at: (u64, u64)) {
         let had = self.0.get_mut(node).and_then(|models| models.get_mut(name)).expect("it was exposed");
         let last = had.last_mut().unwrap();
@@ -81,7 +81,7 @@ impl ModelsHad {
         push(had, at, (uses, about));
     }
 
-    /// Another number for another reason: what has failed is not tried again.
+    /// Reverts failed models when the node gets a new number for another reason, so that they are not retried.
     pub fn others_failed(&mut self, node: &NodeId, at: (u64, u64)) {
         for had in self.0.get_mut(node).into_iter().flat_map(BTreeMap::values_mut) {
             if had.last().is_some_and(|last| last.said == Some(Verdict::Failure)) {
@@ -105,7 +105,7 @@ impl ModelsHad {
         }
     }
 
-    /// What is in every node's assignment.
+    /// Returns the models in each node's assignment.
     pub fn all(&self) -> impl Iterator<Item = (&NodeId, Vec<&ModelAssigned>)> {
         self.0.iter().map(|(node, models)| {
             let last = models.values().filter_map(|had| had.last());

@@ -1,4 +1,4 @@
-//! Single stories of models.
+//! Tests individual scenarios of model rollouts.
 
 use super::world::{model, node, rollout, target};
 use crate::rollout::{
@@ -28,7 +28,7 @@ fn at_once() -> Plan {
     Plan { waves: vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }], ..Plan::default() }
 }
 
-/// For all, now and later; exposed to `nodes`.
+/// Starts a rollout for all current and future gateways, and exposes `nodes`.
 fn run(state: &mut Rollouts, n: u8, model: Option<ModelAssigned>, nodes: &[NodeId]) -> Result<Vec<NodeId>, Void> {
     let (reason, audience) = (String::new(), Audience { all: true, groups: Vec::new() });
     let target = model.is_none().then(|| target(0, n));
@@ -47,7 +47,7 @@ fn give(state: &mut Rollouts, node: &NodeId, model: ModelAssigned) {
     operator(state, What::ModelAssigned { nodes: vec![node.clone()], model, reason: String::new() }).unwrap();
 }
 
-/// The node says it of the assignment that it has now; `None`: of its document.
+/// Reports `verdict` for `model` in the node's current assignment, or for its document if `model` is `None`.
 fn says(state: &mut Rollouts, node: &NodeId, model: Option<&ModelAssigned>, verdict: Verdict) {
     let number = state.assignment(node).unwrap().number;
     let mode = |model: &ModelAssigned| (verdict == Verdict::Success).then_some(model.mode);
@@ -59,7 +59,7 @@ fn says(state: &mut Rollouts, node: &NodeId, model: Option<&ModelAssigned>, verd
     assert!(!state.is_news(&report));
 }
 
-/// Name, version, and mode of each.
+/// Returns the name, version and mode of each model assigned to `node`.
 fn has(state: &Rollouts, node: &NodeId) -> Vec<(String, u64, Mode)> {
     let assigned = state.assignment(node).map(|assigned| assigned.models).unwrap_or_default();
     assigned.into_iter().map(|m| (m.name.to_string(), m.version, m.mode)).collect()
@@ -80,7 +80,7 @@ fn what_a_node_says_of_its_document_is_no_success_of_the_model() {
     let succeeded = |state: &Rollouts| state.progress(&rollout(0)).unwrap().succeeded;
     says(&mut state, &one, None, Verdict::Success);
     assert_eq!((succeeded(&state), state.outstanding().count(), state.silent(&rollout(0)).count()), (0, 0, 1));
-    // Nor is what it says of the version that is used already, or of the one beside it in another mode.
+    // Reports about the already active version, or about the shadow version in another mode, do not count either.
     let number = state.assignment(&one).unwrap().number;
     for (version, mode) in [(1, Some(Mode::Active)), (2, Some(Mode::Active)), (3, Some(Mode::Shadow)), (1, None)] {
         let said = Some(ModelSaid { name: shadow.name.clone(), version, mode });
@@ -113,7 +113,7 @@ fn an_abort_takes_the_model_back_and_leaves_the_rest() {
         back.sort();
         assert_eq!(back, [press(1, Mode::Active), other.clone()]);
         assert_eq!(state.assignment(&one).unwrap().target, Some(target(0, 9)));
-        // It had none.
+        // This node had no earlier version.
         assert_eq!(has(&state, &two), [press(2, Mode::Off)]);
         says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
     }
@@ -141,7 +141,7 @@ fn what_has_failed_is_not_tried_again_because_of_something_else() {
     assert_eq!(has(&state, &one), [press(2, Mode::Active)], "until something is assigned");
     operator(&mut state, What::Assigned { nodes: vec![one.clone()], target: None }).unwrap();
     assert_eq!(has(&state, &one), [press(1, Mode::Active)]);
-    // One that never ran well leaves nothing: what the node has by itself stays.
+    // A model that never succeeded leaves the assignment, so the node keeps its local version.
     give(&mut state, &one, model(1, 0, ACTIVE));
     says(&mut state, &one, Some(&model(1, 0, ACTIVE)), Verdict::Failure);
     give(&mut state, &one, model(2, 0, ACTIVE));
@@ -172,14 +172,15 @@ fn late_joiners_get_what_stands_of_every_kind() {
         assert!(!joined.contains(&id), "{id} twice");
         joined.push(id);
     }
-    // The newest of each; a shadow that another version's use has ended does not come back.
+    // The node joins the newest rollout of each kind. A shadow that ended when another version was activated does not
+    // return.
     assert_eq!(joined, [rollout(0), rollout(1), rollout(4), rollout(5)]);
     assert_eq!(
         has(&state, &two),
         [press(1, Mode::Active), ("model-1".to_owned(), 1, Mode::Active), press(3, Mode::Shadow)]
     );
     assert_eq!((has(&state, &two), state.to_join(&one, &[])), (has(&state, &one), None));
-    // Who was given a version since then has something newer of that kind alone.
+    // A version assigned since then supersedes only rollouts of the same kind.
     let three = node(3);
     give(&mut state, &three, model(0, 1, ACTIVE));
     assert_eq!(state.to_join(&three, &[]), Some(&rollout(0)));
@@ -218,14 +219,14 @@ fn a_node_with_as_many_models_as_there_may_be_is_passed_over() {
     (0..MODELS_MAX).for_each(|n| give(&mut state, &one, named(n)));
     let void = run(&mut state, 0, Some(model(0, 0, ACTIVE)), std::slice::from_ref(&one));
     assert_eq!((void, state.progress(&rollout(0)).unwrap().held), (Err(Void::Empty(rollout(0))), 1));
-    // Another version of one that it has takes no more room; one beside it would.
+    // Replacing a version needs no extra slot, but adding a shadow does.
     let next = |mode| ModelAssigned { version: 2, mode, ..named(3) };
     assert!(run(&mut state, 1, Some(next(Mode::Shadow)), std::slice::from_ref(&one)).is_err());
     assert_eq!(run(&mut state, 2, Some(next(Mode::Active)), std::slice::from_ref(&one)).unwrap().len(), 1);
     assert_eq!(has(&state, &one).len(), MODELS_MAX);
 }
 
-/// What it goes back to had two uses, and others have come since then.
+/// The revert target used two slots, and other models were added since.
 #[test]
 fn one_that_is_put_back_has_no_more_models_than_there_may_be() {
     let (mut state, one) = (begun(), node(1));
@@ -275,7 +276,7 @@ fn a_roll_out_brings_one_thing_and_has_gates_where_something_is_measured() {
     assert_eq!(create(None, Some(model(0, 1, ACTIVE)), alarms), Err(Void::Exists(rollout(0))));
 }
 
-/// Written by the first version that knew them; every later one must read it.
+/// These events were written by the first release with models, and every later release must read them.
 #[test]
 fn the_golden_events_of_models_are_read() {
     let golden = [

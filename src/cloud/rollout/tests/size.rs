@@ -1,4 +1,4 @@
-//! A hundred thousand nodes; `cargo test --lib rollout::tests::size -- --nocapture` shows the figures.
+//! Tests a rollout to 100,000 nodes. `cargo test --lib rollout::tests::size -- --nocapture` prints the measurements.
 
 use std::time::{Duration, Instant};
 

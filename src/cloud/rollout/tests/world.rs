@@ -1,4 +1,5 @@
-//! A log, two controllers that read it at their own pace and die, operators, inboxes, and gateways that come and go.
+//! Simulates a log, operators, inboxes, gateways that go offline, and two controllers that read at their own pace and
+//! crash.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use tidegate_fleet::artefact::{self, Mode, ModelAssigned};
 pub struct Controller {
     state: Rollouts,
     read: usize,
-    /// What it has claimed.
+    /// The term and name with which this controller claimed leadership.
     claimed: Option<(u64, String)>,
     lives: u32,
 }
@@ -22,10 +23,10 @@ pub struct Controller {
 #[derive(Clone, Default)]
 pub struct Gateway {
     pub online: bool,
-    /// The newest assignment it has decided.
+    /// Number of the newest assignment that the gateway has decided on.
     pub number: u64,
     pub running: Option<Digest>,
-    /// Versions in use, and beside them.
+    /// Active and shadow model versions.
     pub models: BTreeMap<(Name, Mode), u64>,
     last: Vec<NodeReport>,
 }
@@ -37,19 +38,19 @@ pub struct World {
     pub model: Model,
     pub controllers: [Controller; 2],
     pub gateways: BTreeMap<NodeId, Gateway>,
-    /// Newest wins, even when it is old news.
+    /// The last message written wins, even if its assignment is outdated.
     inbox: BTreeMap<NodeId, Assignment>,
     reports: Vec<NodeReport>,
-    /// The right time.
+    /// The true time, without clock skew.
     pub now: u64,
-    /// By how much the clocks of the operators and of the two controllers are wrong.
+    /// Clock errors of the operators and the two controllers.
     pub skews: [i64; 3],
-    /// Since when, by the right time, a wave has had enough successes without a break.
+    /// The true time since which each wave has continuously had enough successes.
     enough: BTreeMap<RolloutId, u64>,
     passed: BTreeMap<RolloutId, usize>,
 }
 
-/// Every clock shows more than this: none can be so wrong that it shows less than 0.
+/// Offset added to every clock so that no skew makes it negative.
 const EPOCH_MS: u64 = 1 << 41;
 
 pub fn node(n: u8) -> NodeId {
@@ -60,7 +61,7 @@ pub fn rollout(n: u8) -> RolloutId {
     RolloutId::from(format!("rollout-{n}"))
 }
 
-/// What a target does: byte 0 is the part of the nodes, of 8, on which it fails.
+/// Returns whether `target` works on `node`. Byte 0 is the share of nodes, in eighths, on which it fails.
 pub fn works(target: Option<Digest>, node: &NodeId) -> bool {
     target.is_none_or(|Digest(bytes)| {
         let dice = node.as_str().bytes().fold(bytes[1], |sum, b| sum.wrapping_mul(31).wrapping_add(b));
@@ -96,7 +97,7 @@ impl World {
             Author::Controller { name, .. } => 1 + usize::from(name.starts_with("cloud-1")),
         };
         let event = Event { at_ms: self.clock(clock), by, what };
-        // Through its text, as the log has it.
+        // Round-trips the event through JSON, as the log does.
         let event: Event = serde_json::from_str(&serde_json::to_string(&event).unwrap()).unwrap();
         let ends = self.ends(&event.what);
         let result = self.truth.apply(&event);
@@ -111,14 +112,14 @@ impl World {
         (EPOCH_MS + self.now).saturating_add_signed(self.skews[which])
     }
 
-    /// The wave that ends with it, and how long that soaks.
+    /// Returns the wave that the event ends, and its soak time.
     fn ends(&self, what: &What) -> Option<(RolloutId, usize, u64)> {
         let (What::Advanced { rollout, .. } | What::Completed { rollout }) = what else { return None };
         let wave = self.truth.progress(rollout)?.wave;
         Some((rollout.clone(), wave, self.truth.plan_of(rollout).waves[wave].soak_ms))
     }
 
-    /// No wave ends before it has soaked by the right time, whatever the clocks show.
+    /// Asserts that no wave ends before its soak has elapsed in true time, regardless of clock skew.
     fn check_soak(&mut self, what: &What, ends: Option<(RolloutId, usize, u64)>) {
         if let Some((rollout, wave, soak_ms)) = ends {
             let is_passed = self.passed.get(&rollout) == Some(&wave);
@@ -163,7 +164,7 @@ impl World {
         self.operator(What::Enrolled { rollout: rollout(n), nodes });
     }
 
-    /// Gateways are there and online; those that were are as they were.
+    /// Adds missing gateways as online and leaves existing ones unchanged.
     pub fn install(&mut self, nodes: impl Iterator<Item = u8>) -> Vec<NodeId> {
         let nodes: Vec<NodeId> = nodes.map(node).collect();
         for name in &nodes {
@@ -172,7 +173,7 @@ impl World {
         nodes
     }
 
-    /// Reads on, and sends what has changed, which may be old news.
+    /// Reads more of the log and sends changed assignments, which may be outdated.
     pub fn read(&mut self, c: usize, most: usize) {
         for _ in 0..most {
             let controller = &mut self.controllers[c];
@@ -213,7 +214,7 @@ impl World {
         self.append(Author::Controller { epoch, name }, What::Claimed);
     }
 
-    /// `rogue`: it does not look whether it has the lead.
+    /// Runs one decision step. A `rogue` controller does not check that it is the leader.
     pub fn decide(&mut self, c: usize, rogue: bool) {
         if !rogue && !self.believes_to_lead(c) {
             return;
@@ -236,13 +237,13 @@ impl World {
         }
     }
 
-    /// The process ends and is started again, with nothing.
+    /// Restarts the controller with empty state.
     pub fn die(&mut self, c: usize) {
         let lives = self.controllers[c].lives + 1;
         self.controllers[c] = Controller { lives, ..Controller::default() };
     }
 
-    /// A controller appends a node's report; unacknowledged, it comes again.
+    /// Appends a node's report to the log. An unacknowledged report is redelivered.
     pub fn take_report(&mut self, c: usize, which: usize, acknowledged: bool) {
         if self.reports.is_empty() {
             return;
@@ -259,7 +260,7 @@ impl World {
         }
     }
 
-    /// A gateway that is online reads its inbox; what it has decided before is answered with what it said then.
+    /// Lets an online gateway read its inbox. For an assignment it has already decided on, it repeats its report.
     pub fn deliver(&mut self, name: &NodeId) {
         let (Some(gateway), Some(assignment)) = (self.gateways.get_mut(name), self.inbox.get(name)) else { return };
         if !gateway.online {
@@ -288,7 +289,7 @@ impl World {
         self.reports.extend(gateway.last.iter().cloned());
     }
 
-    /// A controller finds that a node does not do well with what it said that it runs.
+    /// Makes a controller report that the node's running model violates a gate.
     pub fn gate(&mut self, c: usize, name: &NodeId) {
         let Controller { state, claimed, .. } = &self.controllers[c];
         let Some((epoch, author)) = claimed.clone() else { return };
@@ -299,7 +300,7 @@ impl World {
         self.append(Author::Controller { epoch, name: author }, What::Reported { reports: vec![report] });
     }
 
-    /// Everybody is there and does what is to be done, until nothing changes; the soaks are over.
+    /// Brings all gateways online and runs until nothing changes and all soaks have elapsed.
     pub fn ends_well(&mut self) {
         self.read(0, usize::MAX);
         self.claim(0);

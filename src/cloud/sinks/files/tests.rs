@@ -1,4 +1,4 @@
-//! The files of a lane across every kind of sudden end.
+//! Tests that a lane's files survive every kind of crash.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -45,7 +45,7 @@ impl Lane {
     }
 }
 
-/// A commit of one line after which the process dies.
+/// Commits one line and then simulates a crash.
 fn stored(lane: &Lane, line: &str) {
     let (mut files, _) = lane.open();
     files.write(line.as_bytes()).unwrap();
@@ -197,7 +197,7 @@ fn what_was_written_counts_for_nothing_until_it_is_synced() {
     let lane = Lane::new();
     stored(&lane, "one\n");
     let (mut files, _) = lane.open();
-    // It takes all that is written, and cannot be synced.
+    // `/dev/null` accepts all writes but cannot be synced.
     files.open.as_mut().unwrap().file = OpenOptions::new().append(true).open("/dev/null").unwrap();
     files.write(b"two\n").unwrap();
     let error = files.commit(b"two\n").unwrap_err().to_string();
@@ -211,7 +211,7 @@ fn what_was_written_counts_for_nothing_until_it_is_synced() {
 fn without_its_state_nothing_that_was_stored_is_removed() {
     let lane = Lane::new();
     stored(&lane, "one\n");
-    // What the message about a damaged state file advises.
+    // Follows the advice in the error message for a damaged state file.
     fs::remove_file(lane.path(state::FILE)).unwrap();
     let (mut files, snapshot) = lane.open();
     assert_eq!(snapshot, None);

@@ -1,4 +1,4 @@
-//! One commit: a transaction with all rows that the table takes, those that it refuses kept aside, and the account.
+//! Writes the accepted rows, the rejected rows and the checkpoint to PostgreSQL in one transaction.
 
 use std::ops::Range;
 use std::pin::{Pin, pin};
@@ -16,23 +16,19 @@ use super::session::words;
 use crate::account::Account;
 use crate::sinks::{Committed, Refused};
 
-/// A constraint that is looked at only at the end could not be blamed on a row.
+/// Starts a transaction with immediate constraints, because a deferred violation could not be traced to a row.
 const BEGIN: &str = "begin; set constraints all immediate";
 
-/// What a commit needs besides its rows.
+/// Prepared statements and names shared by all commits of one lane.
 pub struct Commit {
-    /// The statements.
     pub statements: Statements,
-    /// The table's name.
     pub table: String,
-    /// Whose account it is.
     pub subscription: String,
-    /// The lane.
     pub lane: String,
 }
 
 impl Commit {
-    /// Stores `batch` and `account` in one transaction.
+    /// Stores `batch` and the checkpoint in one transaction.
     pub async fn run(&self, client: &Client, batch: &Batch, account: &Kept) -> Result<Committed, Error> {
         let mut done = Committed { bytes: batch.bytes(), ..Committed::default() };
         if batch.len() > 0 {
@@ -49,9 +45,11 @@ impl Commit {
         Ok(done)
     }
 
-    /// A commit of rows that the table takes, as it nearly always does, with two answers to wait for instead of seven: the client sends
-    /// what is polled first first, and behind a statement that has failed the server does nothing, and commits nothing.
-    /// An error before any row was sent is no row's: that is the outer one.
+    /// Commits in two round trips instead of seven, for the usual case that the table accepts every row.
+    ///
+    /// This relies on pipelining: the client sends requests in the order in which they are first polled, and after a
+    /// failed statement the server executes and commits nothing. The outer error is a failure before any row was sent,
+    /// so no row can have caused it.
     async fn at_once(&self, client: &Client, rows: Bytes, account: &Kept) -> Result<Result<(), Error>, Error> {
         let ((), copy) = try_join(client.batch_execute(BEGIN), client.copy_in(&self.statements.store)).await?;
         let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(copy);
@@ -59,8 +57,10 @@ impl Commit {
         Ok(try_join3(copy.finish(), self.keep(client, account), client.batch_execute("commit")).await.map(|_| ()))
     }
 
-    /// Stores all rows at once. Where one of them is refused, both halves by themselves, and so on down to it.
-    /// Each savepoint is released: one that stays open holds a lock, of which the server has a limited number for all its clients.
+    /// Inserts all rows of `batch`. If PostgreSQL rejects a row, bisects the batch to isolate that row.
+    ///
+    /// Every savepoint is released, because an open savepoint holds a lock, and the server has a limited number of
+    /// locks for all its clients.
     async fn store(&self, client: &Client, batch: &Batch, done: &mut Committed) -> Result<(), Error> {
         let mut left: Vec<Range<usize>> = std::iter::once(0..batch.len()).collect();
         while let Some(part) = left.pop().filter(|part| !part.is_empty()) {
@@ -88,7 +88,8 @@ impl Commit {
         Ok(())
     }
 
-    /// How many of these rows were new: nearly always all of them, and the database need not hold them twice.
+    /// Inserts `rows` and returns how many were new. Nearly always all are, so a direct `COPY` is tried before the
+    /// staging table.
     async fn take(&self, client: &Client, rows: Bytes) -> Result<u64, Error> {
         match copy(client, &self.statements.store, rows.clone()).await {
             Err(e) if e.code() == Some(&SqlState::UNIQUE_VIOLATION) => {}
@@ -109,7 +110,7 @@ impl Commit {
     ) -> Result<(), Error> {
         let reason = words(error);
         let columns = batch.columns(row);
-        // No text of PostgreSQL holds a zero byte.
+        // PostgreSQL text values cannot contain NUL bytes.
         let text = |at: usize| {
             let bytes = columns.get(at)?.as_deref()?;
             Some(String::from_utf8_lossy(bytes).replace('\0', "\u{fffd}"))
@@ -134,7 +135,7 @@ impl Commit {
     }
 }
 
-/// What a commit keeps of an account, column by column.
+/// A checkpoint in column form, ready to be written to the `_streams` table.
 pub struct Kept {
     names: Vec<String>,
     numbers: [Vec<i64>; 7],
@@ -142,12 +143,12 @@ pub struct Kept {
 }
 
 impl Kept {
-    /// What of it has changed since the last commit.
+    /// Collects the checkpoint header and the streams that changed since the last commit.
     pub fn of(account: &Account) -> Self {
         let mut head = Vec::new();
         account.save_head(&mut head);
         let whole = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-        // The head stands under the name that no stream has, with the events that belong to none.
+        // The checkpoint header uses the empty stream name, and counts the events that belong to no stream.
         let (mut names, mut states) = (vec![String::new()], vec![head]);
         let mut numbers: [Vec<i64>; 7] = std::array::from_fn(|_| vec![0]);
         numbers[0] = vec![whole(account.without_stream)];
@@ -169,16 +170,18 @@ impl Kept {
     }
 }
 
-/// How many rows it took.
+/// Runs a `COPY` with `rows` and returns the number of rows copied.
 async fn copy(client: &Client, into: &Statement, rows: Bytes) -> Result<u64, Error> {
     let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(client.copy_in(into).await?);
     copy.send(rows).await?;
     copy.finish().await
 }
 
-/// Whether the database refuses a row for what it holds: a value that a type does not take (class 22), a constraint (23, 44), a
-/// limit (54), a trigger that says no (P0), an escape in JSON that the database's encoding does not have (0A000). Everything else concerns all rows, and so does a column that somebody has added
-/// and that must have a value (23502): all of ours that must, do.
+/// Returns whether PostgreSQL rejected a row because of its content.
+///
+/// The SQLSTATEs are: invalid value (class 22), constraint violation (23, 44), exceeded limit (54), exception in a
+/// trigger (P0), and a JSON escape outside the database's encoding (0A000). All other errors affect every row. So does
+/// a NOT NULL violation (23502): Tidegate fills all of its own required columns, so someone must have added one.
 fn is_about_a_row(error: &Error) -> bool {
     let Some(code) = error.code().map(|code| code.code()) else { return false };
     ["0A000", "22", "23", "44", "54", "P0"].iter().any(|class| code.starts_with(class)) && code != "23502"

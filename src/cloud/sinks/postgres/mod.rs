@@ -1,11 +1,12 @@
-//! A table of PostgreSQL as a sink.
+//! Stores events in a PostgreSQL table.
 //!
-//! A commit is one transaction: rows are copied into the table, where some are there already only those whose key is not known yet, and
-//! the account of the lane is written beside them. So an event is there once, whatever ends this process or the database; if the
-//! answer to a commit is lost, the account tells at the next start whether it counts. While the database works on a commit, the rows
-//! of the next one are made.
+//! A commit is one transaction that copies the rows, skipping keys that already exist, and writes the lane's
+//! checkpoint. Each event is therefore stored exactly once, even if this process or the database crashes. If the
+//! response to a commit is lost, the checkpoint shows at the next start whether it succeeded. The next batch is built
+//! while the database processes a commit.
 //!
-//! One session at a time stores a lane: it holds an advisory lock, which ends with it. Another process waits for that.
+//! Only one session at a time stores a lane. It holds an advisory lock until it ends, and other processes wait for that
+//! lock.
 
 mod commit;
 mod rows;
@@ -30,67 +31,55 @@ use crate::account::Account;
 use crate::audit::SnapshotError;
 use tidegate_config::cloud::PostgresSink;
 
-/// SQLSTATE of a lock that was not to be had in time.
+/// SQLSTATE for a lock timeout.
 const LOCK_NOT_AVAILABLE: &str = "55P03";
 
-/// Why events cannot be stored in the table now.
+/// Error from the PostgreSQL sink.
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
-    /// The database is away, or says no.
-    #[error("{url}: {action}: {source}{}; nothing is lost: it is tried again, and Pulsar keeps the events", way_out(.source))]
+    /// The database is unreachable or returned an error.
+    #[error("PostgreSQL at {url}: {action}: {source}; {} (nothing is lost, Pulsar keeps the events until a retry succeeds)", way_out(.source))]
     Failed {
-        /// The database.
         url: String,
-        /// What was tried.
         action: &'static str,
-        /// What was answered.
         source: Box<SessionError>,
     },
-    /// The database cannot hold every character of JSON.
     #[error(
-        "{url}: the database's encoding is {encoding}, which cannot hold every event; make one with \
-         `create database … encoding 'UTF8' template template0` and name it in url"
+        "the database {url} has the encoding {encoding}, which cannot represent every event; create one with `create \
+         database … encoding 'UTF8' template template0` and set url to it"
     )]
     Encoding {
-        /// The database.
         url: String,
-        /// Its encoding.
         encoding: String,
     },
-    /// A newer program was here.
-    #[error("{url}: {table} has version {version}, which a newer Tidegate has made; use that one")]
+    #[error("table {table} in {url} has schema version {version}, which a newer Tidegate created; upgrade Tidegate")]
     Newer {
-        /// The database.
         url: String,
-        /// The table.
         table: String,
-        /// Its version.
         version: i32,
     },
-    /// The account cannot be read.
     #[error(
-        "{url}: {table}_streams: {source}; use the version that wrote it, or delete the rows of this lane: then the audit begins anew"
+        "PostgreSQL at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote \
+         it, or delete this lane's rows to restart the audit"
     )]
     Account {
-        /// The database.
         url: String,
-        /// The table.
         table: String,
-        /// What is wrong.
         source: SnapshotError,
     },
 }
 
-/// What helps, where the server's words alone do not say it.
+/// Returns the remedy to show with a database error, chosen by its SQLSTATE.
 fn way_out(error: &SessionError) -> &'static str {
-    let SessionError::Database(error) = error else { return "" };
+    const GENERAL: &str = "check the database server and the url of the [[sink]]";
+    let SessionError::Database(error) = error else { return GENERAL };
     match error.code().map(tokio_postgres::error::SqlState::code) {
-        Some("28P01" | "28000") => "; check the user in url and password_file",
-        Some("3D000") => "; create the database, or correct url",
-        Some("42501") => "; make the user the owner of the database, or grant it what is missing",
-        Some("42P07") => "; this table is not Tidegate's: write another name as `table`",
-        Some("42P01" | "42703" | "42P10" | "23502") => "; the table is not as Tidegate has made it: undo the change",
-        _ => "",
+        Some("28P01" | "28000") => "check the user in url and password_file",
+        Some("3D000") => "create the database, or correct url",
+        Some("42501") => "make the user the owner of the database, or grant the missing privileges",
+        Some("42P07") => "this table was not created by Tidegate, so set `table` to another name",
+        Some("42P01" | "42703" | "42P10" | "23502") => "the table differs from the one that Tidegate created, so undo the schema change",
+        _ => GENERAL,
     }
 }
 
@@ -100,7 +89,7 @@ fn failed(config: &PostgresSink, action: &'static str) -> impl FnOnce(SessionErr
 }
 
 struct Table {
-    /// Absent while a commit has it, and after it has failed.
+    /// `None` while a background commit uses the session, and after a failure.
     session: Option<Session>,
     committing: Option<Underway<Committed>>,
     commit: Arc<Commit>,
@@ -114,12 +103,12 @@ impl Table {
     }
 }
 
-/// Whether the database lets us in.
+/// Checks that the database is reachable and accepts the credentials.
 pub async fn look(config: &PostgresSink) -> Result<(), PostgresError> {
     session::connect(config).await.map(|_| ()).map_err(failed(config, "cannot connect"))
 }
 
-/// Opens `lane` at its last commit; makes the tables if they are not there.
+/// Opens `lane` at its last commit. Creates missing tables.
 pub fn open(
     config: &PostgresSink,
     subscription: &str,
@@ -132,20 +121,20 @@ pub fn open(
     let mut session = Session::open(config, runtime, stopping).map_err(failed("cannot connect"))?;
     let look =
         session.wait(async |client| Ok((schema::encoding(client).await?, schema::version(client, &table).await?)));
-    let (encoding, version) = look.map_err(failed("cannot ask for the encoding"))?;
+    let (encoding, version) = look.map_err(failed("cannot query the encoding"))?;
     if encoding != "UTF8" {
         if version == 0 {
             return Err(PostgresError::Encoding { url, encoding }.into());
         }
-        // Whoever has his events there goes on, without those that it cannot hold.
+        // An existing installation keeps running, and rejects only the events that the encoding cannot represent.
         tracing::warn!(
             url,
             encoding,
-            "this database's encoding cannot hold every event: those are among the rejected ones"
+            "the database encoding is not UTF8; events that it cannot represent go to the table of rejected events"
         );
     }
     let prepared = session.wait(async |client| schema::prepare(client, &table).await);
-    if let Err(Newer(version)) = prepared.map_err(failed("cannot make the tables"))? {
+    if let Err(Newer(version)) = prepared.map_err(failed("cannot create the tables"))? {
         return Err(PostgresError::Newer { url, table, version }.into());
     }
     let claimed =
@@ -155,7 +144,7 @@ pub fn open(
         claimed => claimed.map(|()| true).map_err(failed("cannot lock the lane"))?,
     };
     let read = session.wait(async |client| schema::kept(client, &table, subscription, lane).await);
-    let kept = read.map_err(failed("cannot read what is stored"))?;
+    let kept = read.map_err(failed("cannot read the checkpoint"))?;
     let account = kept.map_or(Ok(Account::default()), |(head, streams)| Account::from_parts(head, &streams));
     let account = account.map_err(|source| PostgresError::Account { url, table: table.clone(), source })?;
     if !is_ours {
@@ -190,11 +179,11 @@ impl LaneSink for Table {
         None
     }
 
-    /// The lock ends with the session, and another process may have it then.
+    /// Pings the database. The lane's lock ends with the session, so a lost session lets another process take over.
     fn look(&mut self) -> Result<Option<Account>, SinkError> {
         let mut session = self.session()?;
         let asked = session.wait(async |client| client.batch_execute("").await);
-        asked.map_err(failed(&self.config, "cannot ask for an answer"))?;
+        asked.map_err(failed(&self.config, "cannot ping the server"))?;
         self.session = Some(session);
         Ok(None)
     }
@@ -221,7 +210,7 @@ impl LaneSink for Table {
 
     fn committed(&mut self) -> Result<Committed, SinkError> {
         let Some(committing) = self.committing.take() else { return Ok(Committed::default()) };
-        let (session, done) = committing.wait().map_err(failed(&self.config, "cannot store"))?;
+        let (session, done) = committing.wait().map_err(failed(&self.config, "cannot store events"))?;
         self.session = Some(session);
         Ok(done)
     }

@@ -1,4 +1,4 @@
-//! Events as rows of PostgreSQL's COPY, in its text format. [pure]
+//! Encodes events as rows in the text format of PostgreSQL's `COPY`. [pure]
 
 use std::ops::Range;
 
@@ -8,20 +8,20 @@ use crate::audit::STREAM_BYTES_MAX;
 use crate::line::{self, Content};
 use crate::sinks::Event;
 
-/// The columns of a row, in this order.
+/// Column names, in the order in which each row lists its values.
 pub const COLUMNS: [&str; 12] =
     ["node", "incarnation", "lane", "seq", "device", "type", "time", "id", "source", "data", "bytes", "attributes"];
 
-/// Rows that are gathered.
+/// Buffer of encoded rows for the next commit.
 #[derive(Debug, Default)]
 pub struct Rows {
     text: BytesMut,
-    /// Where each row ends.
+    /// End offset of each row in `text`.
     ends: Vec<usize>,
     scratch: Vec<u8>,
 }
 
-/// Rows that are complete.
+/// Immutable batch of encoded rows, ready for `COPY`.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     text: Bytes,
@@ -29,17 +29,16 @@ pub struct Batch {
 }
 
 impl Rows {
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Takes them out.
+    /// Moves the buffered rows into a [`Batch`], leaving the buffer empty.
     pub fn take(&mut self) -> Batch {
         Batch { text: self.text.split().freeze(), ends: std::mem::take(&mut self.ends) }
     }
 
-    /// Adds a row; says how many bytes it has.
+    /// Appends `event` as a row and returns the row's size in bytes.
     pub fn add(&mut self, event: &Event<'_>) -> usize {
         let (start, attributes) = (self.text.len(), event.attributes);
         self.key(event);
@@ -73,8 +72,10 @@ impl Rows {
         self.text.len() - start
     }
 
-    /// What no other row has, and this one has again when it comes again: stream and sequence; of what no gateway has numbered, its
-    /// place in Pulsar, with its time, for another cluster has the same places.
+    /// Writes the primary key columns, which are unique per event and stable across redeliveries.
+    ///
+    /// The key is the stream and sequence number. Events without them use their Pulsar position plus the publish time,
+    /// because positions repeat in other clusters.
     fn key(&mut self, event: &Event<'_>) {
         let place = event.place;
         if let Some(stream) = place.stream.filter(|stream| stream.len() <= STREAM_BYTES_MAX) {
@@ -122,23 +123,21 @@ impl Rows {
 }
 
 impl Batch {
-    /// How many rows there are.
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// How many bytes they have.
     pub fn bytes(&self) -> u64 {
         self.text.len() as u64
     }
 
-    /// These rows.
+    /// Returns the encoded bytes of a range of rows.
     pub fn part(&self, rows: Range<usize>) -> Bytes {
         let end_of = |row: usize| row.checked_sub(1).and_then(|before| self.ends.get(before)).copied().unwrap_or(0);
         self.text.slice(end_of(rows.start)..end_of(rows.end))
     }
 
-    /// The columns of one row as they were given; of `bytes` its text form.
+    /// Decodes one row into its column values. The `bytes` column stays in its hex text form.
     pub fn columns(&self, row: usize) -> Vec<Option<Vec<u8>>> {
         let text = self.part(row..row + 1);
         let text = text.strip_suffix(b"\n").unwrap_or(&text);

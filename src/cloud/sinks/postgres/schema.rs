@@ -1,21 +1,22 @@
-//! The tables, their versions, and the statements of a commit.
+//! Creates and migrates the PostgreSQL tables, and prepares the statements used by commits.
 
 use tokio_postgres::{Client, Error, Statement};
 
 use super::rows::COLUMNS;
 
-/// Says which version the tables of a sink have.
+/// Name of the table that records the schema version of each sink's tables.
 const VERSIONS: &str = "tidegate_schema";
 
-/// Where rows arrive, if some of them are there already, before the new ones are taken over. Each session has its own, which is
-/// empty after a commit.
+/// Name of the staging table for batches that contain already stored rows. It is private to each session and emptied by
+/// every commit.
 const ARRIVED: &str = "tidegate_arrived";
 
-/// So that two sessions do not make the same tables: any number that nobody else has.
+/// Advisory lock key that serializes schema migrations. The value is arbitrary but must not be used by other
+/// applications.
 const MAKING: i64 = 0x7469_6465_6761_7465;
 
-/// How the tables came to be what they are: `{}` stands for the name of the first. Each step is the way from the version before it,
-/// and is never changed again.
+/// Schema migrations, one per version, with `{}` for the name of the events table. A released migration must never
+/// change.
 const STEPS: [&str; 1] = [r#"
 create table "{}" (
   node text not null, incarnation text not null, lane text not null, seq bigint not null,
@@ -36,16 +37,16 @@ create table "{}_streams" (
   primary key (subscription, lane, stream)) with (fillfactor = 50);
 "#];
 
-/// What the tables have that this program does not know.
+/// Error for tables whose schema version is newer than this build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Newer(pub i32);
 
-/// How the database keeps text.
+/// Returns the character encoding of the database.
 pub async fn encoding(client: &Client) -> Result<String, Error> {
     client.query_one("select current_setting('server_encoding')", &[]).await?.try_get(0)
 }
 
-/// Brings the tables of `table` to the version of this program.
+/// Creates `table` and its companion tables, or migrates them to the latest schema version.
 pub async fn prepare(client: &Client, table: &str) -> Result<Result<(), Newer>, Error> {
     let latest = STEPS.len() as i32;
     match version(client, table).await? {
@@ -54,7 +55,7 @@ pub async fn prepare(client: &Client, table: &str) -> Result<Result<(), Newer>, 
         _ => {}
     }
     client.batch_execute(&format!("begin; select pg_advisory_xact_lock({MAKING})")).await?;
-    // Another lane may have been faster.
+    // Another lane may have migrated the tables while this one waited for the lock.
     let there = usize::try_from(version(client, table).await?).unwrap_or_default();
     let mut steps = format!("create table if not exists {VERSIONS} (name text primary key, version int not null);");
     STEPS.iter().skip(there).for_each(|step| steps += &step.replace("{}", table));
@@ -68,7 +69,7 @@ pub async fn prepare(client: &Client, table: &str) -> Result<Result<(), Newer>, 
     made.map(Ok)
 }
 
-/// The version of the tables of `table`; 0: there are none.
+/// Returns the schema version of `table`, or 0 if the table has not been created.
 pub async fn version(client: &Client, table: &str) -> Result<i32, Error> {
     let is_there = client.query_one("select to_regclass($1) is not null", &[&VERSIONS]).await?;
     if !is_there.try_get::<_, bool>(0)? {
@@ -78,25 +79,25 @@ pub async fn version(client: &Client, table: &str) -> Result<i32, Error> {
     row.map_or(Ok(0), |row| row.try_get(0))
 }
 
-/// The statements of a commit, and the one that reads what the last commit has kept.
+/// Prepared statements used by a commit.
 pub struct Statements {
-    /// Stores rows that are all new.
+    /// Copies rows directly into the events table. Fails if any row already exists.
     pub store: Statement,
-    /// Takes in rows of which some may be there.
+    /// Copies rows into the staging table.
     pub copy: Statement,
-    /// Takes over those that are new.
+    /// Inserts the staged rows that the events table does not contain yet.
     pub take_over: Statement,
-    /// Keeps a row aside.
+    /// Inserts a row into the `_rejected` table.
     pub reject: Statement,
-    /// Keeps the account of streams.
+    /// Upserts the checkpoint rows in the `_streams` table.
     pub account: Statement,
 }
 
-/// Forgets the rows that have arrived.
+/// Statement that empties the staging table.
 pub const FORGET: &str = "delete from tidegate_arrived";
 
 impl Statements {
-    /// Prepares them, and what they work with.
+    /// Creates the session's staging table and prepares the statements.
     pub async fn prepare(client: &Client, table: &str) -> Result<Self, Error> {
         let columns = COLUMNS.join(", ");
         client
@@ -110,7 +111,7 @@ impl Statements {
             "insert into \"{table}\" ({columns}) select {columns} from {ARRIVED} \
              on conflict (node, incarnation, lane, seq) do nothing"
         );
-        // Its texts were cleaned; nothing that an event holds can be refused here.
+        // The caller sanitizes the text columns, so no event content can make this insert fail.
         let reject = format!(
             "insert into \"{table}_rejected\" ({columns}, reason) \
              values ($1, $2, $3, $4::text::bigint, $5, $6, $7::text::timestamptz, $8, $9, $10, $11::text::bytea, $12, $13) \
@@ -137,13 +138,13 @@ impl Statements {
     }
 }
 
-/// Makes this session the only one that stores `lane` of `subscription` in `table`. Waits as long as `lock_timeout` says.
+/// Acquires the advisory lock that makes this session the only writer of the lane. Waits for up to `lock_timeout`.
 pub async fn claim(client: &Client, table: &str, subscription: &str, lane: &str) -> Result<(), Error> {
     let name = format!("{table} {subscription} {lane}");
     client.execute("select pg_advisory_lock(hashtextextended($1, 0))", &[&name]).await.map(|_| ())
 }
 
-/// What the last commit of `lane` has kept: the head of its account, and its streams.
+/// Loads the last checkpoint of `lane` as its serialized header and streams.
 pub async fn kept(
     client: &Client,
     table: &str,

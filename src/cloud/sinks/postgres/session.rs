@@ -1,4 +1,4 @@
-//! One connection to the database, for a thread that waits.
+//! Blocking wrapper around one PostgreSQL connection.
 
 use std::error::Error as _;
 use std::path::PathBuf;
@@ -20,87 +20,88 @@ use tidegate_common::security::tls::{self, TlsError};
 use tidegate_common::sys::tasks;
 use tidegate_config::cloud::PostgresSink;
 
-/// Time for an address to answer.
+/// Timeout for connecting to one address.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
-/// Time for a connection that can be used: several addresses, TLS, the password.
+/// Overall timeout for opening a connection, including all addresses, TLS and authentication.
 const OPEN_MAX: Duration = Duration::from_secs(30);
 
-/// A peer that takes none of our bytes for so long is gone, and so is one that says nothing to three questions 10 s apart.
+/// Time after which the server counts as dead if it acknowledges no data, or misses three TCP keepalive probes sent 10
+/// s apart.
 const PEER_MAX: Duration = Duration::from_secs(30);
 
-/// What every session says first. Whoever locks the table for longer is told of in the status, and waited for anew; a statement ends
-/// some day; a server finds out within a minute that we are gone, or the next process would wait for our locks for two hours; and
-/// what is committed is on its disk, whatever its defaults are, because Pulsar is told so.
+/// Settings applied at the start of every session.
+///
+/// - `lock_timeout`: a longer table lock is reported in the status, and the commit is retried.
+/// - `statement_timeout`: no statement runs indefinitely.
+/// - TCP keepalives: the server detects a dead client within a minute. Otherwise the next process would wait two hours
+///   for its locks.
+/// - `synchronous_commit`: commits must be durable regardless of the server's default, because they are acknowledged to
+///   Pulsar.
 const SETTINGS: &str = "set lock_timeout = '10s'; set statement_timeout = '5min'; set client_encoding = 'UTF8'; \
     set tcp_keepalives_idle = 30; set tcp_keepalives_interval = 10; set tcp_keepalives_count = 3; \
     select set_config('synchronous_commit', 'on', false) where current_setting('synchronous_commit') = 'off'";
 
-/// More than any statement takes: then the server is there and does nothing.
+/// Client-side timeout for a response. It exceeds `statement_timeout`, so it only fires if the server is connected but
+/// hung.
 const ANSWER_MAX: Duration = Duration::from_secs(330);
 
-/// All that is still to do when the process is asked to end may take so much longer: less than consumers wait for the last commit.
+/// Time allowed for remaining database work after shutdown starts. It is shorter than the time that consumers wait for
+/// the last commit.
 const LAST_MAX: Duration = Duration::from_secs(8);
 
-/// Longest password that is read from a file.
+/// Maximum length in bytes of a password read from a file.
 const PASSWORD_BYTES_MAX: usize = 4096;
 
-/// Why there is no connection, or no more.
+/// Error from opening or using a PostgreSQL connection.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// The file with the password.
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
     Password {
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         reason: String,
     },
-    /// The file with the authorities to trust.
     #[error("{0}; check ca_file of the [[sink]]")]
     Trust(#[from] TlsError),
-    /// The database's words, or its client's.
+    /// An error from the server or from `tokio-postgres`.
     #[error("{}", words(.0))]
     Database(#[from] Error),
-    /// It has ended the connection without a word.
-    #[error("the server has closed the connection")]
+    #[error("the PostgreSQL server closed the connection")]
     Closed,
-    /// The process ends, and it has not answered yet.
-    #[error("the process ends before the server has answered")]
+    #[error("the process is shutting down and PostgreSQL has not responded yet")]
     Ending,
-    /// It says nothing.
-    #[error("the server does not answer for {} s", .0.as_secs())]
+    #[error("the PostgreSQL server did not respond within {} s", .0.as_secs())]
     Silent(Duration),
 }
 
-/// Moves the bytes of a connection until it ends.
+/// Future that performs the I/O of a connection until the connection closes.
 type Driver = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
-/// The connection. After an error it is of no use any more.
+/// A PostgreSQL connection with a blocking API. It must be discarded after any error.
 pub struct Session {
     client: Client,
-    // Only while somebody waits for an answer: nothing comes unasked that would matter.
+    // Polled only while a request is pending, because the server sends nothing important unprompted.
     driver: Driver,
     runtime: Handle,
     ending: Ending,
 }
 
-/// The end of the process, as a connection sees it.
+/// Tracks the grace period that database work gets during shutdown.
 struct Ending {
     asked: CancellationToken,
-    /// When that was seen.
+    /// Time at which the shutdown request was first observed.
     since: OnceLock<Instant>,
 }
 
 impl Ending {
-    /// Waits until it was asked for, and `last` is over.
+    /// Completes when the grace period `last` has passed since shutdown was requested.
     async fn after(&self, last: Duration) {
         self.asked.cancelled().await;
         sleep_until(*self.since.get_or_init(Instant::now) + last).await;
     }
 }
 
-/// Connects. Files are read each time, so that replaced ones take effect.
+/// Connects to the database. Reads the password and CA files on every call, so that rotated files take effect.
 pub async fn connect(sink: &PostgresSink) -> Result<(Client, Driver), SessionError> {
     let mut config: Config = sink.url.parse()?;
     config.application_name("tidegate").connect_timeout(CONNECT_MAX).tcp_user_timeout(PEER_MAX);
@@ -115,7 +116,7 @@ pub async fn connect(sink: &PostgresSink) -> Result<(Client, Driver), SessionErr
 }
 
 impl Session {
-    /// Connects, for a thread that may wait.
+    /// Connects and applies [`SETTINGS`], blocking the calling thread.
     pub fn open(sink: &PostgresSink, runtime: &Handle, stopping: &CancellationToken) -> Result<Self, SessionError> {
         let (client, driver) = runtime.block_on(async {
             tokio::select! {
@@ -129,12 +130,12 @@ impl Session {
         Ok(session)
     }
 
-    /// Does `work` with the connection and waits for it.
+    /// Runs `work` on the connection and blocks until it completes.
     pub fn wait<T>(&mut self, work: impl AsyncFnOnce(&Client) -> Result<T, Error>) -> Result<T, SessionError> {
         self.wait_until(LAST_MAX, work)
     }
 
-    /// The same with so much time once the process is asked to end.
+    /// Like [`DbSession::wait`], but with `last` as the grace period during shutdown.
     pub fn wait_until<T>(
         &mut self,
         last: Duration,
@@ -144,7 +145,7 @@ impl Session {
         runtime.block_on(until((driver, ending), last, work(client)))
     }
 
-    /// Does `work` while this thread does something else. [`Underway::wait`] gives the connection back.
+    /// Runs `work` in the background. [`RunningQuery::wait`] returns the session.
     pub fn begin<T: Send + 'static>(
         mut self,
         work: impl for<'c> FnOnce(&'c Client) -> BoxFuture<'c, Result<T, Error>> + Send + 'static,
@@ -159,31 +160,30 @@ impl Session {
     }
 }
 
-/// The connection again, and what the work came to.
+/// The session and the output of a background query.
 type Done<T> = Result<(Session, T), SessionError>;
 
-/// Work that has the connection to itself. Dropped, it ends where it is, and the connection with it.
+/// Background work that owns the session. Dropping it aborts the work and closes the connection.
 pub struct Underway<T> {
     task: AbortOnDropHandle<Done<T>>,
-    /// What [`Underway::ended`] was told by the task, which says it once.
+    /// Result saved by [`RunningQuery::finished`], because the task yields it only once.
     ended: Option<Result<Done<T>, JoinError>>,
     runtime: Handle,
 }
 
 impl<T> Underway<T> {
-    /// Whether there is nothing to wait for.
     pub fn is_finished(&self) -> bool {
         self.task.is_finished()
     }
 
-    /// Waits for its end. Cancelled, nothing is lost.
+    /// Waits until the work has finished. Cancel safe.
     pub async fn ended(&mut self) {
         if self.ended.is_none() {
             self.ended = Some((&mut self.task).await);
         }
     }
 
-    /// Waits for it.
+    /// Blocks until the work has finished, and returns the session with the result.
     pub fn wait(self) -> Done<T> {
         let Self { task, ended, runtime } = self;
         match ended.unwrap_or_else(|| runtime.block_on(task)) {
@@ -194,7 +194,7 @@ impl<T> Underway<T> {
     }
 }
 
-/// Waits for `work`, and moves the bytes of its connection meanwhile; `last` is how long it may take once the process is asked to end.
+/// Awaits `work` while driving the connection. `last` is the grace period during shutdown.
 async fn until<T>(
     (driver, ending): (&mut Driver, &Ending),
     last: Duration,
@@ -203,30 +203,30 @@ async fn until<T>(
     tokio::select! {
         biased;
         done = work => Ok(done?),
-        // The work would only say that the connection is closed; this says why.
+        // `work` would only report a closed connection, whereas the driver knows the cause.
         ended = driver => Err(ended.err().map_or(SessionError::Closed, SessionError::Database)),
         () = tokio::time::sleep(ANSWER_MAX) => Err(SessionError::Silent(ANSWER_MAX)),
         () = ending.after(last) => Err(SessionError::Ending),
     }
 }
 
-/// From the file, or from the variable that every client of PostgreSQL knows.
+/// Reads the password from `password_file`, or else from the standard `PGPASSWORD` variable.
 fn password(sink: &PostgresSink) -> Result<Option<String>, SessionError> {
     let Some(path) = &sink.password_file else { return Ok(std::env::var("PGPASSWORD").ok().filter(|p| !p.is_empty())) };
     let failed = |reason: String| SessionError::Password { path: path.clone(), reason };
     let text = std::fs::read_to_string(path).map_err(|e| failed(e.to_string()))?;
     match text.trim_end_matches(['\r', '\n']) {
         password if password.is_empty() || password.len() > PASSWORD_BYTES_MAX || password.contains('\n') => {
-            Err(failed(format!("it must hold the password alone, of at most {PASSWORD_BYTES_MAX} bytes")))
+            Err(failed(format!("the file must contain only the password, on one line of at most {PASSWORD_BYTES_MAX} bytes")))
         }
         password => Ok(Some(password.to_owned())),
     }
 }
 
-/// What the server says, with its details, in one line.
+/// Formats a PostgreSQL error on one line, with its detail, hint and SQLSTATE.
 pub fn words(error: &Error) -> String {
     let Some(told) = error.as_db_error() else {
-        // The client tells the cause apart.
+        // `tokio-postgres` leaves the cause out of its own message.
         return error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
     };
     let more = [told.detail(), told.hint()].into_iter().flatten();

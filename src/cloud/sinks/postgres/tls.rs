@@ -1,4 +1,4 @@
-//! TLS for the database's client: the project's own set-up, which always checks the server's certificate and name.
+//! Adapts Tidegate's rustls configuration to `tokio-postgres`. The server's certificate and name are always verified.
 
 use std::io;
 use std::pin::Pin;
@@ -13,14 +13,13 @@ use tokio_postgres::Socket;
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
 use tokio_rustls::TlsConnector;
 
-/// Makes connections with TLS.
+/// Factory for the TLS connectors that `tokio-postgres` uses.
 #[derive(Clone)]
 pub struct Tls(pub Arc<ClientConfig>);
 
-/// One connection to a server of this name.
+/// TLS connector for one server name.
 pub struct Named(TlsConnector, ServerName<'static>);
 
-/// The connection.
 pub struct Encrypted(tokio_rustls::client::TlsStream<Socket>);
 
 impl MakeTlsConnect<Socket> for Tls {
@@ -29,7 +28,7 @@ impl MakeTlsConnect<Socket> for Tls {
     type Error = InvalidDnsNameError;
 
     fn make_tls_connect(&mut self, name: &str) -> Result<Named, InvalidDnsNameError> {
-        // A socket on this machine has no name, and no TLS: this one is not used.
+        // Unix sockets have no host name and never use TLS, so this placeholder is not used.
         let name = if name.is_empty() { "localhost" } else { name };
         Ok(Named(self.0.clone().into(), ServerName::try_from(name.to_owned())?))
     }

@@ -1,7 +1,7 @@
-// The console of the cloud: which page is shown, and what is wrong anywhere.
+// The cloud console: routes between pages and shows current problems.
 //
-// A page is a function (view, parts, query) that builds what stays and returns {look, stop}: `look` asks and shows, again and
-// again; `stop` is called when the page is left.
+// A page is a function (view, parts, query) that builds the static layout and returns {look, stop}. `look` is called
+// periodically to fetch and render data; `stop` is called when the user leaves the page.
 
 import { $, Freshness, ask, groups, h, moment, repeat, serverNow, show, state, tokens } from "./common.js";
 import { fleet, node } from "./fleet.js";
@@ -17,22 +17,22 @@ let where = null;
 
 const PAGES = { fleet, nodes: node, rollouts: (view, parts, query) => (parts.length ? rollout : rollouts)(view, parts, query), events, audit, history };
 
-/** What is wrong with this process and its way to Pulsar, on every page. What has one cause is told once. */
+/** Shows the problems of this process and its Pulsar connection on every page, grouped by cause. */
 function troubles(s) {
   const lanes = s.lanes.flatMap(({ lane, problems }) => Object.entries(problems).map(([part, p]) => ({ ...p, where: `lane ${lane}`, part })));
-  const causes = groups([...lanes, ...s.control.problems.map((text) => ({ text, where: "roll-outs and gateways" }))], (p) => p.text);
+  const causes = groups([...lanes, ...s.control.problems.map((text) => ({ text, where: "rollouts and gateways" }))], (p) => p.text);
   const found = [...causes].map(([text, all]) => {
     const since = Math.min(...all.map((p) => p.since_ms ?? Infinity));
     const parts = [...new Set(all.map((p) => p.part).filter(Boolean))].join(", ");
     const where = `${[...new Set(all.map((p) => p.where))].join(", ")}${parts && ` (${parts})`}`;
-    return h("li", {}, state("bad", `Trouble with ${where}`), `: ${text}`, since < Infinity && [" – since ", moment(since, serverNow)]);
+    return h("li", {}, state("bad", `Problem with ${where}`), `: ${text}`, since < Infinity && [" – since ", moment(since, serverNow)]);
   });
   const connecting = s.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
   if (connecting.length) found.push(h("li", { class: "warn" }, state("busy", "Connecting"), `: lane ${[...new Set(connecting.map((lane) => lane.lane))].join(", ")}`));
   if (s.control.reading && !s.control.problems.length) {
-    found.push(h("li", { class: "warn" }, state("busy", "Reading"), ": this process has just started and does not know all gateways and roll-outs yet."));
+    found.push(h("li", { class: "warn" }, state("busy", "Loading"), ": this process has just started and is still loading gateways and rollouts."));
   }
-  show($("troubles"), found.length ? h("section", { "aria-label": "What is wrong" }, h("ul", { class: "troubles" }, found)) : null);
+  show($("troubles"), found.length ? h("section", { "aria-label": "Problems" }, h("ul", { class: "troubles" }, found)) : null);
 }
 
 async function look() {
@@ -45,7 +45,7 @@ async function look() {
   } catch (error) {
     if (mine !== page) return;
     fresh.bad(error);
-    // Before anything was shown there is nothing that could be old.
+    // The page has no earlier data to fall back on.
     if (!mine.shown) show($("troubles"), h("section", {}, h("ul", { class: "troubles" }, h("li", {}, state("bad", "No data"), ": ", error.message))));
     return;
   }

@@ -1,11 +1,11 @@
-// Events as they arrive, by Server-Sent Events. The page keeps the newest; a fast stream is drawn four times a second.
+// Shows live events, received as Server-Sent Events. Keeps the newest and redraws at most four times per second.
 
 import { $, count, h, number, rate, show, state } from "./common.js";
 
-/** Most events on the page. */
+/** Maximum number of events on the page. */
 const ROWS_MAX = 200;
 
-/** Most characters of an event's data. */
+/** Maximum number of characters shown of an event's data. */
 const DATA_MAX = 300;
 
 const DRAW_EVERY_MS = 250;
@@ -17,7 +17,7 @@ export function events(view, _, query) {
     h(
       "section",
       { "aria-labelledby": "events-title" },
-      h("h2", { id: "events-title" }, "Live events ", h("small", {}, `the newest ${ROWS_MAX}, newest first; each filter is a whole value`)),
+      h("h2", { id: "events-title" }, "Live events ", h("small", {}, `the last ${ROWS_MAX}, newest first; filters must match exactly`)),
       h("form", { class: "tools", id: "filter", role: "search" }, field("node", "Gateway"), field("device", "Device"), field("type", "Type"), field("lane", "Lane"), h("button", {}, "Filter"), h("button", { type: "button", id: "pause", "aria-pressed": "false" }, "Pause")),
       h("p", {}, h("span", { id: "listening", role: "status" }), h("span", { id: "pace" })),
       h("ol", { class: "log", id: "log", "aria-label": "Events" }),
@@ -49,8 +49,8 @@ export function events(view, _, query) {
       since = performance.now();
       say("ok", "listening");
     };
-    // The browser tries again by itself, unless it was refused.
-    source.onerror = () => (source.readyState === EventSource.CLOSED ? say("bad", "refused", ": is there such a lane?") : say("bad", "no connection", ": trying again"));
+    // The browser reconnects automatically unless the server rejected the request.
+    source.onerror = () => (source.readyState === EventSource.CLOSED ? say("bad", "rejected", ": check that the lane exists") : say("bad", "disconnected", ": reconnecting"));
     source.onmessage = ({ data }) => {
       total += 1;
       recent.push(performance.now());
@@ -62,11 +62,11 @@ export function events(view, _, query) {
     const now = performance.now();
     while (recent.length && now - recent[0] > 5000) recent.shift();
     if (source?.readyState === EventSource.OPEN) {
-      say(paused ? "warn" : "ok", paused ? "paused" : "listening", `: ${rate(recent.length / Math.min(5, Math.max(1, (now - since) / 1000)))}/s, ${count(total, "event")} since it began${paused ? "; new ones are counted and not kept" : ""}`);
+      say(paused ? "warn" : "ok", paused ? "paused" : "listening", `: ${rate(recent.length / Math.min(5, Math.max(1, (now - since) / 1000)))}/s, ${count(total, "event")} received${paused ? "; new events are counted but not shown" : ""}`);
     }
     if (!fresh) return;
     fresh = false;
-    show($("log"), rows.length ? rows.map(line) : h("li", { class: "gap", "data-key": "none" }, "None has come since this page listens."));
+    show($("log"), rows.length ? rows.map(line) : h("li", { class: "gap", "data-key": "none" }, "No events received yet."));
   }, DRAW_EVERY_MS);
 
   $("filter").addEventListener("submit", (event) => {
@@ -95,7 +95,7 @@ function parse(text) {
 }
 
 function line({ key, event: e, skipped }) {
-  if (!e) return h("li", { class: "gap", "data-key": `k${key}` }, skipped === null ? "The cloud was started anew: what came meanwhile is stored, and not shown here." : `${number(skipped)} events were left out: this page is too slow for all of them.`);
+  if (!e) return h("li", { class: "gap", "data-key": `k${key}` }, skipped === null ? "The cloud restarted. Events that arrived in the meantime are stored but not shown here." : `${number(skipped)} events were skipped because this page could not keep up.`);
   const data = e.data === undefined ? (e.data_base64 === undefined ? "" : `base64 ${e.data_base64}`) : typeof e.data === "string" ? e.data : JSON.stringify(e.data);
   const text = data.length > DATA_MAX ? `${data.slice(0, DATA_MAX)} …` : data;
   const time = typeof e.time === "string" ? e.time.slice(11, 19) : "";

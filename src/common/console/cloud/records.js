@@ -1,16 +1,16 @@
-// What is on record: what arrived, and who changed what.
+// The audit page and the change history.
 
 import { $, ask, count, h, moment, number, serverNow, show, state, table } from "./common.js";
 
-/** What arrived, and what did not. */
+/** Renders the audit: stored, missing and lost events. */
 export function audit(view) {
   show(
     view,
-    h("section", { "aria-label": "In all" }, h("dl", { id: "totals", class: "numbers" })),
+    h("section", { "aria-label": "Totals" }, h("dl", { id: "totals", class: "numbers" })),
     h(
       "section",
       { "aria-labelledby": "streams-title" },
-      h("div", { class: "tools" }, h("h2", { id: "streams-title" }, "What arrived ", h("small", {}, "those with missing events first")), h("label", { class: "grow" }, "Gateway, whole name ", h("input", { id: "of-node", type: "search", autocomplete: "off", spellcheck: "false" }))),
+      h("div", { class: "tools" }, h("h2", { id: "streams-title" }, "Received events ", h("small", {}, "streams with missing events first")), h("label", { class: "grow" }, "Gateway (exact name) ", h("input", { id: "of-node", type: "search", autocomplete: "off", spellcheck: "false" }))),
       h("div", { id: "streams" }),
     ),
   );
@@ -21,10 +21,10 @@ export function audit(view) {
     show(
       $("totals"),
       item("Stored", number(t.delivered), `events of ${count(t.streams, "stream")}, in ${sink}`),
-      item("Missing", t.missing ? state("bad", number(t.missing)) : t.streams ? state("ok", "none") : "–", t.missing ? "sequences that have not come" : t.streams ? "every sequence came" : "nothing has come yet"),
-      item("Lost", number(t.reported_lost), "given up by gateways, and reported"),
-      item("Came twice", number(t.duplicates_removed), "removed"),
-      item("Out of order", number(t.order_violations), "stored all the same"),
+      item("Missing", t.missing ? state("bad", number(t.missing)) : t.streams ? state("ok", "none") : "–", t.missing ? "sequence numbers not received" : t.streams ? "no gaps" : "no events yet"),
+      item("Lost", number(t.reported_lost), "reported lost by gateways"),
+      item("Duplicates", number(t.duplicates_removed), "removed"),
+      item("Out of order", number(t.order_violations), "stored anyway"),
     );
     const ranges = (s) => s.missing_ranges.slice(0, 4).map(([a, b]) => (a === b ? `${a}` : `${a}–${b}`)).join(", ") + (s.missing_ranges.length > 4 ? " …" : "");
     const lost = (s) => Object.entries(s.lost).map(([reason, events]) => `${number(events)} ${reason}`).join(", ") || "none";
@@ -41,36 +41,36 @@ export function audit(view) {
         moment(s.last_at, serverNow),
       ],
     });
-    const columns = [["Gateway"], ["Lane"], ["Stored", "num"], ["Missing"], ["Which", "wide"], ["Lost"], ["Twice", "num"], ["Last event"]];
-    show($("streams"), table("Streams", columns, streams.map(row), name ? "Nothing has come from a gateway of this name." : "Nothing has come yet."), more ? h("p", { class: "soft" }, `${count(more, "further stream")} not shown.`) : null);
+    const columns = [["Gateway"], ["Lane"], ["Stored", "num"], ["Missing"], ["Missing ranges", "wide"], ["Lost"], ["Duplicates", "num"], ["Last event"]];
+    show($("streams"), table("Streams", columns, streams.map(row), name ? "No events from a gateway with this name." : "No events yet."), more ? h("p", { class: "soft" }, `${count(more, "more stream")} not shown.`) : null);
   };
   $("of-node").addEventListener("input", () => dispatchEvent(new Event("again")));
   return { look };
 }
 
-/** Who changed what. */
+/** Renders the change history. */
 export function history(view) {
-  show(view, h("section", { "aria-labelledby": "history-title" }, h("h2", { id: "history-title" }, "Who changed what ", h("small", {}, "newest first")), h("div", { id: "lines" })));
+  show(view, h("section", { "aria-labelledby": "history-title" }, h("h2", { id: "history-title" }, "Change history ", h("small", {}, "newest first")), h("div", { id: "lines" })));
   const look = async () => {
-    const { lines, cut } = await ask("/v1/history?limit=200");
-    show($("lines"), changes(lines), cut ? h("p", { class: "soft" }, "Older lines are in the log alone.") : null);
+    const { lines, truncated } = await ask("/v1/history?limit=200");
+    show($("lines"), changes(lines), truncated ? h("p", { class: "soft" }, "Older entries are only in the log.") : null);
   };
   return { look };
 }
 
-/** Lines of the history as a table. */
+/** Renders history entries as a table. */
 export function changes(lines) {
   const row = (l) => ({
     key: String(l.number),
     cells: [
       moment(l.at, serverNow),
       l.by,
-      [l.what, l.wave === null ? "" : ` ${l.wave + 1}`, l.void && h("div", { class: "soft" }, `changed nothing: ${l.void}`)],
+      [l.what, l.wave === null ? "" : ` ${l.wave + 1}`, l.rejected && h("div", { class: "soft" }, `rejected: ${l.rejected}`)],
       l.rollout ? h("a", { href: `#/rollouts/${encodeURIComponent(l.rollout)}` }, l.rollout) : "–",
       l.nodes ? count(l.nodes, "gateway") : "–",
       l.reason || "–",
     ],
   });
-  const columns = [["When"], ["Who"], ["What"], ["Roll-out"], ["For"], ["Why", "wide"]];
-  return table("Changes", columns, lines.map(row), "Nothing was changed yet.");
+  const columns = [["Time"], ["Changed by"], ["Change"], ["Rollout"], ["Gateways"], ["Reason", "wide"]];
+  return table("Changes", columns, lines.map(row), "No changes yet.");
 }

@@ -1,14 +1,14 @@
-// Roll-outs: the list, and one with its waves, and what an operator can do with it.
+// The list of rollouts, and the detail page of a rollout with its waves and operator actions.
 
 import { $, ask, count, duration, facts, h, moment, number, serverNow, show, state, table } from "./common.js";
 
-/** What can be done: [action, label, what it means, is it dangerous]. */
+/** Operator actions, as action: [label, description, is destructive]. */
 const ACTS = {
-  start: ["Start", "The first wave is given the new version."],
-  approve: ["Approve the next wave", "The next wave begins as soon as the one before it is over."],
-  pause: ["Pause", "No further gateway is given the new version. Those that have it keep it."],
-  resume: ["Resume", "The waves go on."],
-  abort: ["Abort", "Every gateway that was given the new version goes back to what it had before. This cannot be taken back.", true],
+  start: ["Start", "The first wave receives the new version."],
+  approve: ["Approve the next wave", "The next wave starts as soon as the previous wave is complete."],
+  pause: ["Pause", "No more gateways receive the new version. Gateways that already have it keep it."],
+  resume: ["Resume", "The rollout continues."],
+  abort: ["Abort", "Every gateway that received the new version reverts to its previous one. This cannot be undone.", true],
 };
 
 const stage = (r) => {
@@ -16,20 +16,20 @@ const stage = (r) => {
   if (r.stage === "draft") return state("off", "not started");
   if (r.stage?.aborted) return state("bad", "aborted");
   if (r.paused !== null) return state("warn", "paused");
-  return r.waits_for_approval ? state("warn", "waits for approval") : state("busy", "running");
+  return r.waits_for_approval ? state("warn", "waiting for approval") : state("busy", "running");
 };
 
 const brings = (r) =>
   r.model
-    ? `model ${r.model.name} ${r.model.version}${r.model.mode === "shadow" ? ", beside the one in use" : r.model.mode === "off" ? ", off" : ""}`
+    ? `model ${r.model.name} ${r.model.version}${r.model.mode === "shadow" ? ", shadow mode" : r.model.mode === "off" ? ", off" : ""}`
     : r.document.sha256
       ? `configuration version ${r.document.version ?? "unknown"}`
-      : "back to the gateways' own files";
+      : "return to local configuration";
 
 const percent = (ppm) => `${ppm / 10000} %`;
 
 export function rollouts(view) {
-  show(view, h("section", { "aria-labelledby": "list-title" }, h("h2", { id: "list-title" }, "Roll-outs ", h("small", {}, "newest first")), h("div", { id: "list" })));
+  show(view, h("section", { "aria-labelledby": "list-title" }, h("h2", { id: "list-title" }, "Rollouts ", h("small", {}, "newest first")), h("div", { id: "list" })));
   const look = async () => {
     const { items } = await ask("/v1/rollouts");
     const row = (r) => ({
@@ -44,14 +44,14 @@ export function rollouts(view) {
         r.reason || "–",
       ],
     });
-    const columns = [["Roll-out"], ["State"], ["Brings", "wide"], ["Wave"], ["Have it"], ["Failed"], ["Why", "wide"]];
-    show($("list"), table("Roll-outs", columns, items.map(row), "There was none yet. One begins with “tidegate config push” or “tidegate model rollout”."));
+    const columns = [["Rollout"], ["State"], ["Change", "wide"], ["Wave"], ["Succeeded"], ["Failed"], ["Reason", "wide"]];
+    show($("list"), table("Rollouts", columns, items.map(row), "No rollouts yet. Start one with “tidegate config push” or “tidegate model rollout”."));
   };
   return { look };
 }
 
 export function rollout(view, [id]) {
-  show(view, h("p", {}, h("a", { href: "#/rollouts" }, "← Roll-outs")), h("section", { "aria-labelledby": "rollout-title" }, h("h2", { id: "rollout-title" }, id), h("div", { id: "progress" }), h("div", { id: "acts", class: "tools" })), h("div", { id: "rest" }));
+  show(view, h("p", {}, h("a", { href: "#/rollouts" }, "← Rollouts")), h("section", { "aria-labelledby": "rollout-title" }, h("h2", { id: "rollout-title" }, id), h("div", { id: "progress" }), h("div", { id: "acts", class: "tools" })), h("div", { id: "rest" }));
   const path = `/v1/rollouts/${encodeURIComponent(id)}`;
   let current = null;
   $("acts").addEventListener("click", (event) => {
@@ -70,48 +70,48 @@ export function rollout(view, [id]) {
 
 function progress(r) {
   const is = (at) => (r.stage === "completed" || at < r.wave ? "done" : r.stage === "draft" || at > r.wave ? "next" : r.stage?.aborted ? "stopped" : "now");
-  const words = { done: ["ok", "done"], next: ["off", "to come"], now: ["busy", "now"], stopped: ["bad", "stopped here"] };
+  const words = { done: ["ok", "done"], next: ["off", "pending"], now: ["busy", "in progress"], stopped: ["bad", "stopped here"] };
   const wave = (w, at) => {
     const members = Math.ceil((r.members * w.share_ppm) / 1e6);
-    const more = [w.approval && "begins when approved", w.soak_ms ? `soaks for ${duration(w.soak_ms / 1000)}` : "does not soak"].filter(Boolean).join(", ");
+    const more = [w.approval && "requires approval", w.soak_ms ? `soaks for ${duration(w.soak_ms / 1000)}` : "no soak time"].filter(Boolean).join(", ");
     return h("li", { class: is(at), "aria-current": is(at) === "now" ? "step" : null }, h("b", {}, `${percent(w.share_ppm)}: ${count(members, "gateway")}`), state(...words[is(at)]), h("div", { class: "soft" }, more));
   };
   const number_of = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
   return [
-    h("p", {}, stage(r), ` – ${brings(r)}`, r.rollback ? " (a way back)" : ""),
-    r.stage?.aborted && h("p", {}, `Why: ${r.stage.aborted.reason}`),
+    h("p", {}, stage(r), ` – ${brings(r)}`, r.rollback ? " (rollback)" : ""),
+    r.stage?.aborted && h("p", {}, `Reason: ${r.stage.aborted.reason}`),
     r.paused !== null && r.paused !== undefined && h("p", {}, `Paused: ${r.paused || "no reason given"}`),
     h("ol", { class: "waves", "aria-label": "Waves" }, r.plan.waves.map(wave)),
     h(
       "dl",
       { class: "numbers" },
-      number_of("Gateways", number(r.members), r.held ? `${number(r.held)} passed over: in another roll-out` : "take part"),
-      number_of("Were given it", number(r.exposed), r.exposed ? `${Math.round((100 * r.exposed) / r.members)} % of them` : "none so far"),
-      number_of("Have it", number(r.succeeded), r.stage === "running" ? `${number(r.needed)} needed for this wave` : "with success"),
-      number_of("Failed", r.failed ? state("bad", number(r.failed)) : "0", `at most ${number(r.plan.failures_max)} or ${percent(r.plan.failures_share_max_ppm)}, then: ${r.plan.on_failure}`),
-      number_of("Not heard", number(r.absent), "do not count until they are"),
+      number_of("Gateways", number(r.members), r.held ? `${number(r.held)} skipped: in another rollout` : "in this rollout"),
+      number_of("Assigned", number(r.exposed), r.exposed ? `${Math.round((100 * r.exposed) / r.members)} % of the gateways` : "none so far"),
+      number_of("Succeeded", number(r.succeeded), r.stage === "running" ? `${number(r.needed)} needed for this wave` : "applied the change"),
+      number_of("Failed", r.failed ? state("bad", number(r.failed)) : "0", `limit: ${number(r.plan.failures_max)} or ${percent(r.plan.failures_share_max_ppm)}, then: ${r.plan.on_failure}`),
+      number_of("Offline", number(r.absent), "not counted while offline"),
     ),
-    r.soaks_until_ms && r.stage === "running" ? h("p", {}, "This wave is over at ", moment(r.soaks_until_ms, serverNow), " unless something changes.") : null,
+    r.soaks_until_ms && r.stage === "running" ? h("p", {}, "This wave ends at ", moment(r.soaks_until_ms, serverNow), " unless something changes.") : null,
   ];
 }
 
-/** Only what fits the state; who may not give orders reads why. */
+/** Renders the actions that are valid in the current state, or explains why the user cannot perform any. */
 function acts(r, who) {
-  if (r.stage === "completed" || r.stage?.aborted) return h("p", { class: "soft" }, "It is over: nothing more can be done with it.");
-  if (who.status === 401) return h("p", { class: "soft" }, `Changes take a token: the button “Token…” keeps it in this tab. ${who.message}`);
-  if (who instanceof Error) return h("p", { class: "soft" }, `Orders are not taken from here: ${who.message}`);
+  if (r.stage === "completed" || r.stage?.aborted) return h("p", { class: "soft" }, "This rollout has ended. No actions are available.");
+  if (who.status === 401) return h("p", { class: "soft" }, `Changes require a token. Enter one with the “Token…” button. ${who.message}`);
+  if (who instanceof Error) return h("p", { class: "soft" }, `You cannot make changes from here: ${who.message}`);
   const paused = r.paused !== null && r.paused !== undefined;
   const fit = [r.stage === "draft" && "start", r.waits_for_approval && "approve", r.stage === "running" && (paused ? "resume" : "pause"), "abort"].filter(Boolean);
   const button = (action) => h("button", { type: "button", "data-key": action, "data-act": action, class: ACTS[action][2] ? "danger" : null }, `${ACTS[action][0]}…`);
   return [fit.map(button), h("span", { class: "soft" }, `as ${who.name}`)];
 }
 
-/** Asks before it is done, and shows what came of it. */
+/** Asks for confirmation, sends the action and shows any error. */
 function order(path, id, action, r) {
   const [label, text, danger] = ACTS[action];
   const [dialog, give, answer] = [$("order-form"), $("order-give"), $("order-answer")];
   $("order-title").textContent = `${label}: ${id}`;
-  $("order-text").textContent = action === "abort" ? `${text} That are ${count(r.exposed, "gateway")}.` : text;
+  $("order-text").textContent = action === "abort" ? `${text} This affects ${count(r.exposed, "gateway")}.` : text;
   give.textContent = label;
   give.className = danger ? "danger" : "";
   give.disabled = false;
@@ -121,7 +121,7 @@ function order(path, id, action, r) {
   dialog.querySelector("form").onsubmit = async (event) => {
     event.preventDefault();
     give.disabled = true;
-    answer.textContent = "Asking…";
+    answer.textContent = "Sending…";
     try {
       await ask(`${path}/${action}`, { reason: $("order-reason").value.trim() });
       dialog.close();
@@ -137,13 +137,13 @@ function order(path, id, action, r) {
 function rest(r) {
   const to = (name) => h("a", { href: `#/nodes/${encodeURIComponent(name)}` }, name);
   const failures = r.failures.map(([name, why]) => [to(name), why || "no reason given"]);
-  const waits = r.waiting.map((w) => [to(w.node), w.present ? state("ok", "present") : state("bad", "away"), w.refused ?? w.model ?? "has not answered yet"]);
+  const waits = r.waiting.map((w) => [to(w.node), w.present ? state("ok", "online") : state("bad", "offline"), w.refused ?? w.model ?? "no response yet"]);
   const more = r.waiting_for - r.waiting.length;
-  const audience = r.audience.all ? "every gateway, also those that come later" : r.audience.groups?.length ? `groups ${r.audience.groups.join(", ")}, also who joins them later` : "the gateways that were named";
+  const audience = r.audience.all ? "all gateways, including those added later" : r.audience.groups?.length ? `groups ${r.audience.groups.join(", ")}, including gateways that join later` : "the listed gateways";
   return [
-    failures.length ? h("section", {}, h("h2", {}, "Failed ", h("small", {}, r.failed > failures.length ? `the first ${failures.length}` : "")), table("Failed", [["Gateway"], ["Why", "wide"]], failures, "")) : null,
-    r.waiting_for ? h("section", {}, h("h2", {}, "Waited for"), table("Waited for", [["Gateway"], ["State"], ["What it said", "wide"]], waits, ""), more > 0 ? h("p", { class: "soft" }, `and ${number(more)} more`) : null) : null,
-    r.problems.length ? h("section", {}, h("h2", {}, "What keeps them"), h("ul", { class: "troubles" }, r.problems.map((text) => h("li", { class: "warn" }, text)))) : null,
-    h("section", {}, h("h2", {}, "About it"), facts(["Why", r.reason || "no reason given"], ["For", audience], ["Place in the log", String(r.number)], r.document.sha256 && ["Document", h("span", { class: "id" }, r.document.sha256)])),
+    failures.length ? h("section", {}, h("h2", {}, "Failed ", h("small", {}, r.failed > failures.length ? `the first ${failures.length}` : "")), table("Failed", [["Gateway"], ["Reason", "wide"]], failures, "")) : null,
+    r.waiting_for ? h("section", {}, h("h2", {}, "Pending gateways"), table("Pending gateways", [["Gateway"], ["State"], ["Last report", "wide"]], waits, ""), more > 0 ? h("p", { class: "soft" }, `and ${number(more)} more`) : null) : null,
+    r.problems.length ? h("section", {}, h("h2", {}, "Problems"), h("ul", { class: "troubles" }, r.problems.map((text) => h("li", { class: "warn" }, text)))) : null,
+    h("section", {}, h("h2", {}, "Details"), facts(["Reason", r.reason || "no reason given"], ["Targets", audience], ["Log position", String(r.number)], r.document.sha256 && ["Document", h("span", { class: "id" }, r.document.sha256)])),
   ];
 }

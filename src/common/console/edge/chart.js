@@ -1,22 +1,23 @@
-// A drawing of some numbers over time, that can be read with the pointer, with the keyboard, and by its words alone.
+// A time series chart that works with a pointer, a keyboard or a screen reader.
 
 import { duration, h, number, show, svg } from "./common.js";
 
 const HEIGHT = 190;
 const [LEFT, RIGHT, TOP, BOTTOM] = [58, 6, 8, 22];
 
-/** The next larger 1, 2, 5, 10, 20 … */
+/** Rounds up to 1, 2, 5, 10, 20 and so on. */
 function ceiling(n) {
   const power = 10 ** Math.floor(Math.log10(Math.max(n, 1)));
   return [1, 2, 5, 10].map((m) => m * power).find((m) => m >= n);
 }
 
-/** What each row is in words, by the element that shows it. */
+/** The state of each chart, keyed by its container element. */
 const shown = new WeakMap();
 
 /**
  * Draws `rows` ([seconds ago, value, value …], oldest first) of the last `span` seconds into `target`.
- * `isYoung`: there is nothing from before. `series`: how each value is drawn (area, edge, out). `down`: rows during which there was no link. `words`: a row as text.
+ * `isYoung`: the gateway started within the span. `series`: the style of each value (area, edge, out).
+ * `down`: the intervals without a link. `words`: formats a row as text.
  */
 export function chart(target, { label, span, isYoung, rows, series, down, legend, words, none }) {
   if (!shown.has(target)) listen(target);
@@ -48,7 +49,7 @@ export function chart(target, { label, span, isYoung, rows, series, down, legend
   const empty = rows.length < 2 && svg("text", { x: width / 2, y: HEIGHT / 2, "text-anchor": "middle" }, none);
   const drawing = svg("svg", { class: "chart", viewBox: `0 0 ${width} ${HEIGHT}`, "aria-hidden": "true" }, bands, grid, times, lines, empty, svg("line", { class: "at", y1: TOP, y2: HEIGHT - BOTTOM, visibility: "hidden" }));
   const last = rows.length ? words(rows.at(-1)) : none;
-  show(target, h("figure", { tabindex: "0", role: "img", "aria-label": `${label}. Now: ${last}. Left and right arrow: earlier and later.` }, drawing, h("figcaption", { "aria-live": "polite" }, legend())));
+  show(target, h("figure", { tabindex: "0", role: "img", "aria-label": `${label}. Now: ${last}. Use the left and right arrow keys to move through time.` }, drawing, h("figcaption", { "aria-live": "polite" }, legend())));
   point(target);
 }
 
@@ -74,7 +75,7 @@ function listen(target) {
   });
 }
 
-/** Shows the row that is pointed to; rows are counted from the newest, which moves on. */
+/** Highlights the selected row. Its index is negative: it counts back from the newest row. */
 function point(target) {
   const { rows, x, words, at, rest } = shown.get(target);
   const [line, caption] = [target.querySelector(".at"), target.querySelector("figcaption")];

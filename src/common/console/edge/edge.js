@@ -1,44 +1,44 @@
-// The status page of a gateway: what /v1/status, /v1/status/history and /v1/devices say, in this order of importance:
-// what is wrong, what waits, where it comes from.
+// The gateway's status page. Renders /v1/status, /v1/status/history and /v1/devices in order of importance:
+// problems, backlog, devices.
 
 import { $, Freshness, ago, ask, bytes, count, duration, facts, groups, h, moment, number, rate, repeat, serverNow, show, state, table, token, tokens } from "./common.js";
 import { chart } from "./chart.js";
 
 const EVERY_MS = 5000;
 
-/** A clock that differs by more from this device's is told of. */
+/** Warn if the clocks of the gateway and the browser differ by more than this. */
 const CLOCK_OFF_S = 120;
 
-/** A certificate that ends sooner is told of, as the log does. */
+/** Warn if a certificate expires within this many days. The log uses the same threshold. */
 const CERTIFICATE_DAYS = 21;
 
 const LINK = {
   up: ["ok", "connected"],
   connecting: ["busy", "connecting"],
   resuming: ["busy", "resuming"],
-  down: ["bad", "no link"],
-  off: ["off", "no uplink set"],
-  held: ["warn", "held back"],
+  down: ["bad", "disconnected"],
+  off: ["off", "not configured"],
+  held: ["warn", "paused"],
 };
 
-/** Whoever tries again after an error has no link, however often he tries. */
+/** Treats a link that is reconnecting after an error as down. */
 const linkOf = (l) => (l.state === "connecting" && l.last_error ? "down" : l.state);
 const link = (l) => state(...(LINK[linkOf(l)] ?? ["off", l.state]));
 
-/** press-2 comes before press-10. */
+/** Sorts press-2 before press-10. */
 const names = new Intl.Collator("en", { numeric: true });
 
 const fresh = new Freshness();
 let ring = 0;
 let history = null;
 
-/** When a lane was up last, as far as the gateway remembers: between two attempts its own word begins anew each time. */
+/** Returns when a lane was last connected. Uses the history, because the link's own timestamp resets on each attempt. */
 function upUntil(lane) {
   const points = history?.rings.flatMap((one) => one.lanes[lane.name] ?? []).filter((point) => point[4]);
   return points?.length ? serverNow - 1000 * Math.min(...points.map((point) => point[0])) : null;
 }
 
-/** What is wrong, worst first: [kind, headline, more words …]. */
+/** Lists the current problems, most severe first, as [kind, headline, ...details]. */
 function troubles(s) {
   const found = [];
   const bad = (...words) => found.push(["bad", ...words]);
@@ -48,41 +48,41 @@ function troubles(s) {
   for (const [why, lanes] of unlinked) {
     const until = Math.max(...lanes.map(upUntil));
     const names = lanes.map((lane) => lane.name).join(", ");
-    bad("No link to Pulsar", ` for ${names}`, until ? [" since ", moment(until, serverNow)] : history.uptime_seconds > 86400 ? " for more than a day" : " since the gateway started", "; events are kept on disk", why && `: ${why}`);
+    bad("No connection to Pulsar", ` for ${names}`, until ? [" since ", moment(until, serverNow)] : history.uptime_seconds > 86400 ? " for more than a day" : " since the gateway started", "; events are kept on disk", why && `: ${why}`);
   }
   if (s.lanes.some((lane) => lane.link.state === "off")) {
-    warn("No uplink is set", ": events are kept on disk and go nowhere. Set uplink.pulsar in edge.toml.");
+    warn("No uplink is configured", ": events are kept on disk and are not delivered. Set uplink.pulsar in edge.toml.");
   }
   for (const lane of s.lanes) {
-    if (lane.refusing) bad(`Lane ${lane.name} takes no events`, `: ${lane.refusing}`);
+    if (lane.refusing) bad(`Lane ${lane.name} is rejecting events`, `: ${lane.refusing}`);
     const lost = Object.entries(lane.lost ?? {}).map(([reason, events]) => `${count(events, "event")} ${reason}`);
-    if (lost.length) warn(`Lane ${lane.name} has lost events`, `: ${lost.join(", ")}; the cloud is told`);
-    if (lane.link.held) warn(`Lane ${lane.name} is held back`, `: ${lane.link.held}`);
-    if (lane.link.twin) bad("Two gateways have this identity", `: ${lane.link.twin}`);
+    if (lost.length) warn(`Lane ${lane.name} has lost events`, `: ${lost.join(", ")}; losses are reported to the cloud`);
+    if (lane.link.paused_by) warn(`Lane ${lane.name} is paused`, `: ${lane.link.paused_by}`);
+    if (lane.link.duplicate_identity) bad("Another gateway uses the same identity", `: ${lane.link.duplicate_identity}`);
     if (lane.link.warning) warn(`Lane ${lane.name}`, `: ${lane.link.warning}`);
-    if (lane.dead_letters) warn(`Lane ${lane.name} has ${count(lane.dead_letters, "dead letter")}`, ": Pulsar does not take them as they are. tidegate outbox dead list says why.");
+    if (lane.dead_letters) warn(`Lane ${lane.name} has ${count(lane.dead_letters, "dead letter")}`, ": Pulsar rejected these events. Run “tidegate outbox dead-letters list” to see why.");
   }
-  for (const text of s.warnings ?? []) bad("Not everything is kept", `: ${text}`);
+  for (const text of s.warnings ?? []) bad("Some data is not being stored", `: ${text}`);
   for (const [name, b] of Object.entries(s.bridges ?? {})) {
     if (!b.connected) bad(`Bridge ${name} is not connected`, b.last_error ? `: ${b.last_error}` : "");
     for (const text of [b.waiting, b.warning].filter(Boolean)) warn(`Bridge ${name}`, `: ${text}`);
   }
   for (const text of [s.identity.devices_file_error, s.identity.jwt_key_file_error, s.tls?.error].filter(Boolean)) {
-    warn("A changed file is not in force", `: ${text}`);
+    warn("A changed file was not applied", `: ${text}`);
   }
   for (const c of s.tls?.certificates ?? []) {
-    if (c.days_left < 0) bad("A certificate is over", `: ${c.file}`);
-    else if (c.days_left < CERTIFICATE_DAYS) warn(`A certificate ends in ${count(c.days_left, "day")}`, `: ${c.file}`);
+    if (c.days_left < 0) bad("A certificate has expired", `: ${c.file}`);
+    else if (c.days_left < CERTIFICATE_DAYS) warn(`A certificate expires in ${count(c.days_left, "day")}`, `: ${c.file}`);
   }
   const d = s.downlink;
   if (d.open && linkOf(d.link) === "down") {
     const why = unlinked.has(d.link.last_error) ? "" : d.link.last_error;
-    warn("Nothing comes from the cloud", ": no configuration, models or commands", why && `: ${why}`);
+    warn("The control link is down", ": the gateway cannot receive configuration, models or commands", why && `: ${why}`);
   }
-  if (d.refused) warn("What the cloud sent last was refused", `: ${d.refused.detail || d.refused.reason}`);
+  if (d.refused) warn("The last update from the cloud was rejected", `: ${d.refused.detail || d.refused.reason}`);
   if (["reverted", "refused", "fallback"].includes(d.last?.outcome)) warn(`Configuration ${d.last.number} was ${d.last.outcome}`, `: ${d.last.detail || d.last.reason}`);
   const off = (serverNow - Date.now()) / 1000;
-  if (Math.abs(off) > CLOCK_OFF_S) warn("The clocks differ", `: the gateway's is ${duration(Math.abs(off))} ${off < 0 ? "behind" : "ahead of"} this device's.`);
+  if (Math.abs(off) > CLOCK_OFF_S) warn("The clocks differ", `: the gateway's clock is ${duration(Math.abs(off))} ${off < 0 ? "behind" : "ahead of"} this device's.`);
   return found.sort(([a], [b]) => (a === b ? 0 : a === "bad" ? -1 : 1));
 }
 
@@ -93,7 +93,7 @@ function tell(found) {
 
 const sum = (lanes, of) => lanes.reduce((all, lane) => all + of(lane), 0);
 
-/** Events a second over the last points, in and out, and over how many seconds; null: too few points. */
+/** Returns [events in per second, events out per second, seconds measured], or null if there are too few points. */
 function rates(points) {
   const [first, last] = [points.at(-7) ?? points[0], points.at(-1)];
   if (!first || first === last) return null;
@@ -107,7 +107,7 @@ function numbers(s) {
   const now = history && rates(together(history.rings[0].lanes));
   const states = s.lanes.map((lane) => linkOf(lane.link));
   const linked = states.filter((one) => one === "up").length;
-  // The lane that takes longest; null: one does not get less, or it is not known yet.
+  // Drain time of the slowest lane; null if a backlog is not shrinking or there is no estimate yet.
   const busy = s.lanes.filter((l) => l.backlog_events);
   const gone = busy.every((l) => l.drained_in_seconds !== undefined) ? Math.max(...busy.map((l) => l.drained_in_seconds)) : null;
   const worst = ["down", "held", "connecting", "resuming", "off", "up"].find((one) => states.includes(one));
@@ -116,14 +116,14 @@ function numbers(s) {
   show(
     $("numbers"),
     item("Link to Pulsar", state(...LINK[worst]), [worst === "off" ? "events stay on disk" : `${linked} of ${count(s.lanes.length, "lane")}`, since ? [", since ", moment(since, serverNow)] : ""]),
-    item("Waiting", number(waits), waits ? `${bytes(sum(s.lanes, (l) => l.backlog_bytes))}, up to ${duration(oldest)} old${gone === null ? "" : `; gone in ${duration(gone)}`}` : "all delivered"),
-    item("In", now ? `${rate(now[0])}/s` : "–", now ? `events, over ${now[2]} s` : "not measured yet"),
+    item("Waiting", number(waits), waits ? `${bytes(sum(s.lanes, (l) => l.backlog_bytes))}, up to ${duration(oldest)} old${gone === null ? "" : `; drains in ${duration(gone)}`}` : "all delivered"),
+    item("In", now ? `${rate(now[0])}/s` : "–", now ? `events, average over ${now[2]} s` : "not measured yet"),
     item("Out", now ? `${rate(now[1])}/s` : "–", now ? "confirmed by Pulsar" : "not measured yet"),
     item("On disk", bytes(sum(s.lanes, (l) => l.disk_bytes)), "used by the outbox"),
   );
 }
 
-/** Points of all lanes as one: [seconds ago, accepted, confirmed, bytes, lanes up, lanes]. */
+/** Sums the points of all lanes: [seconds ago, accepted, confirmed, bytes, lanes up, lanes]. */
 function together(lanes) {
   const all = new Map();
   for (const points of Object.values(lanes)) {
@@ -139,7 +139,7 @@ function together(lanes) {
 function charts() {
   if (!history) return;
   const { step_seconds: step, lanes } = history.rings[ring];
-  // A gateway that has just started fills the picture all the same.
+  // Shorten the time axis after a start, so that the data fills the chart.
   const span = Math.min(step * (ring ? 720 : 180), Math.max(60, history.uptime_seconds));
   const points = together(lanes);
   const down = [];
@@ -150,17 +150,17 @@ function charts() {
     else down.push([p[0], end]);
   });
   const isYoung = history.uptime_seconds <= span;
-  const none = "no points yet";
+  const none = "no data yet";
   const key = (kind) => h("i", { class: `k-${kind}` });
   chart($("backlog"), {
-    label: "Events that wait for Pulsar",
+    label: "Events waiting for Pulsar",
     span,
     isYoung,
     rows: points.map((p) => [p[0], p[1] - p[2], p[3]]).map(([at, events]) => [at, events]),
     series: ["area"],
     down,
     none,
-    legend: () => [key("area"), "events that wait", key("down"), "a lane without link"],
+    legend: () => [key("area"), "events waiting", key("down"), "lane disconnected"],
     words: (row) => count(row[1], "event") + " waiting",
   });
   const flow = points.slice(1).map((p, n) => {
@@ -168,14 +168,14 @@ function charts() {
     return [p[0], Math.max(0, p[1] - points[n][1]) / seconds, Math.max(0, p[2] - points[n][2]) / seconds];
   });
   chart($("flow"), {
-    label: "Events a second, in and out",
+    label: "Events per second, in and out",
     span,
     isYoung,
     rows: flow,
     series: ["edge", "out"],
     down,
     none,
-    legend: () => [key("in"), "in from devices, a second", key("out"), "out to Pulsar"],
+    legend: () => [key("in"), "events/s from devices", key("out"), "events/s to Pulsar"],
     words: (row) => `${rate(row[1])}/s in, ${rate(row[2])}/s out`,
   });
 }
@@ -195,30 +195,30 @@ function lanes(s) {
         now ? `${rate(now[0])}/s` : "–",
         now ? `${rate(now[1])}/s` : "–",
         number(l.last_seq),
-        error ?? "none since the start",
+        error ?? "none since startup",
       ],
     };
   };
-  const columns = [["Lane"], ["Link"], ["Waiting", "num"], ["Age", "num"], ["Gone", "num"], ["In", "num"], ["Out", "num"], ["Taken in all", "num"], ["Last error", "wide"]];
-  show($("lanes"), table("Lanes", columns, s.lanes.map(row), "There is no lane."));
+  const columns = [["Lane"], ["Link"], ["Waiting", "num"], ["Age", "num"], ["Drains", "num"], ["In", "num"], ["Out", "num"], ["Total accepted", "num"], ["Last error", "wide"]];
+  show($("lanes"), table("Lanes", columns, s.lanes.map(row), "No lanes."));
 }
 
 function devices(d, part) {
   const row = (device) => {
-    const heard = device.seconds_ago === null ? "not since the start" : device.seconds_ago < 2 ? "just now" : `${duration(device.seconds_ago)} ago`;
-    const mqtt = device.mqtt && [device.mqtt.connected ? "connected" : "away", device.mqtt.queued ? `, ${count(device.mqtt.queued, "message")} waiting` : ""];
+    const heard = device.seconds_ago === null ? "none since startup" : device.seconds_ago < 2 ? "just now" : `${duration(device.seconds_ago)} ago`;
+    const mqtt = device.mqtt && [device.mqtt.connected ? "connected" : "offline", device.mqtt.queued ? `, ${count(device.mqtt.queued, "message")} waiting` : ""];
     const listed = device.disabled ? state("bad", "disabled") : (device.role ?? "not listed");
     return { key: device.name, cells: [device.name, heard, number(device.events), mqtt ?? "–", listed] };
   };
-  // By name: in the order of their events they would change places all the time.
+  // Sort by name. Sorting by last event would constantly reorder the rows.
   const sorted = [...d.devices].sort((a, b) => names.compare(a.name, b.name));
-  const columns = [["Device"], ["Last event"], ["Events since the start", "num"], ["MQTT session"], ["Devices file"]];
-  const none = part ? "No device has this in its name." : "No device was heard since the start.";
-  const more = d.left_out ? `${count(d.left_out, "further device")} not shown: search by name.` : d.forgotten ? "More devices were heard than are remembered; those heard longest ago are missing." : "";
+  const columns = [["Device"], ["Last event"], ["Events since startup", "num"], ["MQTT session"], ["Devices file"]];
+  const none = part ? "No devices match the filter." : "No devices seen since startup.";
+  const more = d.left_out ? `${count(d.left_out, "more device")} not shown: search by name.` : d.forgotten ? "The device list is full. The least recently seen devices are not shown." : "";
   show($("devices"), table("Devices", columns, sorted.map(row), none), more && h("p", { class: "soft" }, more));
 }
 
-const configuration = (c) => (c.sha256 ? [`version ${c.version ?? "unknown"}, assignment ${c.number} `, h("span", { class: "id" }, c.sha256.slice(0, 12))] : "the gateway's own file");
+const configuration = (c) => (c.sha256 ? [`version ${c.version ?? "unknown"}, assignment ${c.number} `, h("span", { class: "id" }, c.sha256.slice(0, 12))] : "local configuration");
 
 function model(m) {
   const f = m.fetching;
@@ -229,7 +229,7 @@ function model(m) {
       m.name,
       m.version ? `version ${m.version}` : "none",
       m.shadow ? `version ${m.shadow}` : "–",
-      f ? `version ${f.version}: ${f.of_bytes ? `${Math.floor((100 * f.bytes) / f.of_bytes)} % of ${bytes(f.of_bytes)}` : "beginning"}` : "–",
+      f ? `version ${f.version}: ${f.of_bytes ? `${Math.floor((100 * f.bytes) / f.of_bytes)} % of ${bytes(f.of_bytes)}` : "starting"}` : "–",
       run ? `${count(run.scored, "event")}, ${count(run.alarms, "alarm")}, ${number(run.failed)} failed` : "–",
     ],
   };
@@ -237,37 +237,37 @@ function model(m) {
 
 function pushed(d) {
   const trial = d.trial && [
-    state("busy", d.trial.stage === "waiting" ? "waits for its next trial" : "on trial"),
+    state("busy", d.trial.stage === "waiting" ? "waiting for the next trial" : "on trial"),
     " ",
     configuration(d.trial),
-    d.trial.seconds_left === undefined ? "" : `, ${duration(d.trial.seconds_left)} left to prove itself`,
-    d.trial.last_failure ? `. Before: ${d.trial.last_failure}` : "",
+    d.trial.seconds_left === undefined ? "" : `, ${duration(d.trial.seconds_left)} left in the trial`,
+    d.trial.last_failure ? `. Last failure: ${d.trial.last_failure}` : "",
   ];
   const last = d.last && [`assignment ${d.last.number} was ${d.last.outcome}`, d.last.detail ? `: ${d.last.detail}` : ""];
   show(
     $("pushed"),
     facts(
-      ["In use", configuration(d.committed)],
-      ["On trial", trial ?? "nothing"],
-      ["Decided last", last ?? "nothing yet"],
-      ["From the cloud", d.local_only ? "not taken: started with --local" : d.open ? [link(d.link), " for configuration, models and commands"] : "not taken: no keys are configured ([downlink])"],
-      d.models_wait_for && ["Models wait for", d.models_wait_for],
+      ["Active", configuration(d.committed)],
+      ["On trial", trial ?? "none"],
+      ["Last result", last ?? "none yet"],
+      ["Control link", d.local_only ? "disabled: started with --ignore-pushed" : d.open ? [link(d.link), " for configuration, models and commands"] : "disabled: no keys are configured in [downlink]"],
+      d.models_wait_for && ["Models are waiting for", d.models_wait_for],
     ),
-    d.models?.length ? [h("h3", {}, "Models"), table("Models", [["Model"], ["In use"], ["Beside it"], ["On its way"], ["Scored"]], d.models.map(model), "")] : null,
+    d.models?.length ? [h("h3", {}, "Models"), table("Models", [["Model"], ["Active"], ["Shadow"], ["Downloading"], ["Scored"]], d.models.map(model), "")] : null,
   );
 }
 
 function more(s) {
   const m = s.mqtt;
   const c = s.commands;
-  const bridge = ([name, b]) => [`Bridge ${name}`, [b.connected ? state("ok", "connected") : state("bad", "not connected"), ` ${count(b.messages, "message")} taken`]];
-  const certificate = (one) => ["Certificate", [one.days_left < 0 ? state("bad", "over") : `ends in ${count(one.days_left, "day")}`, ": ", one.file]];
+  const bridge = ([name, b]) => [`Bridge ${name}`, [b.connected ? state("ok", "connected") : state("bad", "not connected"), ` ${count(b.messages, "message")} received`]];
+  const certificate = (one) => ["Certificate", [one.days_left < 0 ? state("bad", "expired") : `expires in ${count(one.days_left, "day")}`, ": ", one.file]];
   show(
     $("more"),
     facts(
       m && ["MQTT", `${count(m.connections, "connection")}, ${count(m.sessions, "session")}, ${count(m.queued, "message")} waiting, ${number(m.retained)} retained`],
       ["Commands", `${number(c.waiting)} waiting for ${count(c.devices, "device")}, ${count(c.configs, "configuration")}`],
-      ["Who may come in", s.identity.mode === "open" ? "everybody who reaches it (identity.mode = \"open\")" : `who shows a credential; ${count(s.identity.devices, "device")} in the file`],
+      ["Authentication", s.identity.mode === "open" ? "not required (identity.mode = \"open\")" : `required; ${count(s.identity.devices, "device")} in the devices file`],
       ...Object.entries(s.bridges ?? {}).map(bridge),
       ...(s.tls?.certificates ?? []).map(certificate),
       ["Process", [`version ${s.version}, up for ${duration(s.uptime_seconds)}; outbox `, h("span", { class: "id" }, s.incarnation)]],
@@ -283,7 +283,7 @@ async function look() {
     document.title = `${s.node} – Tidegate`;
     show($("name"), s.node, h("small", {}, "Tidegate gateway"));
     const found = troubles(s);
-    tell(found.length ? found : [["ok", "Nothing is wrong that the gateway knows of"]]);
+    tell(found.length ? found : [["ok", "No known problems"]]);
     numbers(s);
     charts();
     lanes(s);
@@ -294,11 +294,11 @@ async function look() {
   } catch (error) {
     fresh.bad(error);
     if (error.status === 401 || error.status === 403) {
-      tell([["bad", token.get() ? "This token is not taken" : "This gateway shows its state to operators only", `: ${error.message}. The button “Token…” takes one.`]]);
+      tell([["bad", token.get() ? "The token was rejected" : "An operator token is required to view this gateway", `: ${error.message}. Enter a token with the “Token…” button.`]]);
     } else if (error.status || !history) {
       tell([["bad", "No data", `: ${error.message}`]]);
     } else {
-      tell([["bad", "The gateway does not answer", ". What stands below is what it said last."]]);
+      tell([["bad", "The gateway is not responding", ". The data below is from its last response."]]);
     }
   }
 }

@@ -1,4 +1,4 @@
-//! Sends finished spans to an OpenTelemetry collector: OTLP over HTTP, one request at a time.
+//! Exports finished spans to an OpenTelemetry collector with OTLP over HTTP, one request at a time.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,67 +24,68 @@ use crate::sys::clock::Clock;
 use crate::sys::files;
 use crate::sys::tasks::Tasks;
 
-/// Spans that have begun or wait for the collector, some 500 bytes each; more are dropped and counted.
+/// Maximum number of spans that are open or waiting for export, at about 500 bytes each. Further spans are dropped and
+/// counted.
 const QUEUE_MAX: usize = 8192;
 
-/// Most spans in a request: what OpenTelemetry's own exporters send.
+/// Maximum number of spans per request, the same as in the official OpenTelemetry exporters.
 const REQUEST_MAX: usize = 512;
 
-/// How long the first span waits for others.
+/// How long to wait for more spans before a partial batch is sent.
 const GATHER: Duration = Duration::from_secs(1);
 
-/// Time for the collector to answer.
+/// Timeout for one export request to the collector.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// The wait before a collector that does not answer is asked again.
+/// Delay before a failed export request is retried.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// The longest wait that a collector may ask for: spans that find no room meanwhile are dropped.
+/// Upper limit for the collector's `Retry-After`. Spans are dropped if the queue fills up during the wait.
 const AGAIN_MAX: Duration = Duration::from_secs(300);
 
-/// Most bytes read of an answer, which is a number and a sentence.
+/// Maximum number of bytes read from a response body, which only holds a count and a short message.
 const ANSWER_BYTES_MAX: u64 = 4096;
 
-/// Where the spans of this process go.
+/// The process-wide span queue, set once by [`start`].
 pub static OUTLET: OnceLock<Outlet> = OnceLock::new();
 
-/// See [`super::start`].
+/// Spawns the export task, unless no collector is configured or the task is already running.
 pub fn start(tasks: &Tasks, collector: Collector, clock: &Clock, metrics: &Metrics) {
     let Some(url) = collector.url.clone() else { return };
     let (queue, spans) = mpsc::channel(QUEUE_MAX);
     let (sent, dropped) = (Counter::default(), Counter::default());
-    // A float becomes the nearest integer in range.
+    // The float-to-integer cast saturates, so a sample rate of 1.0 is safe.
     let sampled_below = (collector.sample * u64::MAX as f64) as u64;
     let outlet = Outlet { queue, dropped: dropped.clone(), clock: clock.clone(), sampled_below };
     if OUTLET.set(outlet).is_err() {
         return;
     }
     metrics.register(|r| {
-        r.register("spans_sent", "Spans that the collector of trace.otlp has taken", sent.clone());
-        r.register("spans_dropped", "Spans given up because it did not keep up, or refused them", dropped.clone());
+        r.register("spans_sent", "Spans accepted by the OpenTelemetry collector (trace.otlp)", sent.clone());
+        r.register("spans_dropped", "Spans dropped because the collector was too slow or rejected them", dropped.clone());
     });
     tasks.spawn("spans", Export::new(&url, collector, sent, dropped).run(spans, tasks.stopping().clone()));
 }
 
 struct Export {
-    /// Kept while requests succeed: after a failure the file with the authorities is read anew.
+    /// The HTTP client, reused while requests succeed. It is rebuilt after a failure, which rereads the CA file.
     agent: Option<Agent>,
     collector: Arc<Collector>,
     url: String,
     sender: Sender,
     sent: Counter,
     dropped: Counter,
-    /// It has not answered, and the log says so.
+    /// Whether the collector is unreachable and this has already been logged.
     silent: bool,
-    /// It has refused spans for good, and the log says so.
+    /// Whether the collector has permanently rejected spans and this has already been logged.
     refusing: bool,
 }
 
-/// Why spans were not taken.
+/// The reason an export request failed.
 enum Failure {
-    /// They may be after this time.
+    /// A temporary failure: retry the request after the given delay.
     ForNow(String, Duration),
-    /// So many of them never will be; the others were.
+    /// The given number of spans was rejected permanently, and the rest was accepted.
     ForGood(String, usize),
 }
 
@@ -110,7 +111,7 @@ impl Export {
                 }
             }
         }
-        // What the last events have left, as long as the collector takes it.
+        // On shutdown, flush the remaining spans until the queue is empty or a request fails.
         loop {
             while spans.len() < REQUEST_MAX
                 && let Ok(span) = queue.try_recv()
@@ -123,7 +124,8 @@ impl Export {
         }
     }
 
-    /// Gives the time after which to send them again; `None`: they are done with.
+    /// Sends one batch of spans. Returns the retry delay after a temporary failure, or `None` once the batch is
+    /// accepted or dropped.
     async fn send(&mut self, spans: &mut Vec<Ended>) -> Option<Duration> {
         let (agent, collector, url) = (self.agent.take(), self.collector.clone(), self.url.clone());
         let (body, count) = (otlp::request(&self.sender, spans), spans.len());
@@ -136,13 +138,13 @@ impl Export {
                 self.agent = Some(agent);
                 let (silent, refusing) = (take(&mut self.silent), take(&mut self.refusing));
                 if silent || refusing {
-                    tracing::info!(url = self.url, "the collector takes spans again");
+                    tracing::info!(url = self.url, "the trace collector is accepting spans again");
                 }
                 0
             }
             Err(Failure::ForNow(reason, wait)) => {
                 if !replace(&mut self.silent, true) {
-                    tracing::warn!(url = self.url, reason, "no spans get to the collector; events are not affected");
+                    tracing::warn!(url = self.url, reason, "cannot send spans to the trace collector; events are not affected");
                 }
                 return Some(wait);
             }
@@ -152,7 +154,8 @@ impl Export {
                         url = self.url,
                         reason,
                         spans = refused,
-                        "the collector refuses spans, and more are only counted; check trace.otlp and trace.token_file"
+                        "the trace collector rejected spans (further rejections are only counted); check trace.otlp \
+                         and trace.token_file"
                     );
                 }
                 refused
@@ -165,10 +168,10 @@ impl Export {
     }
 }
 
-/// Waits for a span, and a moment for others.
+/// Waits for the first span, then collects more until the batch is full or [`BATCH_DELAY`] has passed.
 async fn gather(queue: &mut mpsc::Receiver<Ended>, spans: &mut Vec<Ended>) {
     if spans.is_empty() && queue.recv_many(spans, REQUEST_MAX).await == 0 {
-        // Nobody drops the other end.
+        // The sender lives in a static, so the channel is never closed.
         return std::future::pending().await;
     }
     let more =
@@ -180,7 +183,7 @@ fn client(trust: &Trust) -> Result<Agent, Failure> {
     let agent = Agent::config_builder()
         .tls_config(trust().map_err(for_now)?)
         .http_status_as_error(false)
-        // A redirected POST becomes a GET without the spans, whose answer would pass for the collector's.
+        // A redirect would turn the POST into a GET without the spans, and its response would be mistaken for success.
         .max_redirects(0)
         .timeout_global(Some(ANSWER_MAX))
         .build();
@@ -192,7 +195,7 @@ fn for_now(reason: String) -> Failure {
 }
 
 fn post(agent: &Agent, url: &str, token_file: Option<&Path>, body: &[u8], spans: usize) -> Result<(), Failure> {
-    // Every collector takes gzip (OTLP, "Protocol Details").
+    // OTLP requires every collector to accept gzip ("Protocol Details").
     let mut packed = Vec::new();
     io::copy(&mut GzEncoder::new(body, Compression::fast()), &mut packed).map_err(|e| for_now(e.to_string()))?;
     let mut request = agent.post(url).header("content-type", "application/x-protobuf");
@@ -201,23 +204,24 @@ fn post(agent: &Agent, url: &str, token_file: Option<&Path>, body: &[u8], spans:
     }
     let answer = request.header("content-encoding", "gzip").send(&packed[..]);
     let mut answer = answer.map_err(|e| for_now(e.to_string()))?;
-    // The status decides, also where the rest cannot be read.
+    // The status code decides the outcome even if the body cannot be read.
     let said = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec().unwrap_or_default();
     match answer.status().as_u16() {
         200..=299 => match otlp::left_out(&said) {
             Some((refused, reason)) => Err(Failure::ForGood(reason, refused.min(spans))),
             None => Ok(()),
         },
-        // The ones that OTLP says to repeat ("Retryable Response Codes").
-        status @ (429 | 502..=504) => Err(Failure::ForNow(format!("it says {status}"), wait(answer.headers()))),
+        // The status codes that OTLP defines as retryable ("Retryable Response Codes").
+        status @ (429 | 502..=504) => Err(Failure::ForNow(format!("the collector returned HTTP {status}"), wait(answer.headers()))),
         status => {
             let reason = otlp::refusal(&said).map_or_else(String::new, |reason| format!(": {reason}"));
-            Err(Failure::ForGood(format!("it says {status}{reason}"), spans))
+            Err(Failure::ForGood(format!("the collector returned HTTP {status}{reason}"), spans))
         }
     }
 }
 
-/// A token alone is a bearer's (RFC 6750); with a scheme before it the file says all of the header.
+/// Builds the `Authorization` header from the token file. A bare token is sent as a bearer token (RFC 6750); a value
+/// with a scheme is sent unchanged.
 fn authorization(token_file: &Path) -> Result<String, String> {
     let secret = files::secret(token_file)
         .map_err(|reason| format!("{}: {reason}; check trace.token_file", token_file.display()))?;
@@ -225,7 +229,8 @@ fn authorization(token_file: &Path) -> Result<String, String> {
     Ok(if secret.contains(' ') { secret.to_owned() } else { format!("Bearer {secret}") })
 }
 
-/// How long a busy collector wants to be left alone (OTLP, "OTLP/HTTP Throttling").
+/// Returns the retry delay from the collector's `Retry-After` header, clamped to the allowed range (OTLP, "OTLP/HTTP
+/// Throttling").
 fn wait(headers: &HeaderMap) -> Duration {
     let seconds = headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse::<u64>().ok());
     seconds.map_or(AGAIN, Duration::from_secs).clamp(AGAIN, AGAIN_MAX)
@@ -247,7 +252,7 @@ mod tests {
     use crate::security::tls;
     use crate::sys::tasks::thread;
 
-    /// Takes a request, which it gives as its head and its body, and answers it.
+    /// Reads one request, responds with `answer`, and returns the request's head and body.
     fn take_one(stream: impl Read + Write, answer: &str) -> (String, Vec<u8>) {
         let (mut stream, mut head) = (BufReader::new(stream), String::new());
         while !head.ends_with("\r\n\r\n") {
@@ -265,7 +270,7 @@ mod tests {
         Collector { url: None, token_file, trust, sample: 0.0, mode: "edge", instance: "press-7".to_owned() }
     }
 
-    /// An exporter to a collector that gives these answers, each on a connection of its own.
+    /// Returns an exporter whose fake collector sends each of `answers` on its own connection.
     fn export(answers: Vec<String>) -> Export {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -346,15 +351,16 @@ mod tests {
         let log = tempfile::NamedTempFile::new().unwrap();
         let lines = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
         let _here = tracing::subscriber::set_default(lines);
-        // tracing decides once per log statement whether anybody listens. With a single subscriber it asks only the thread that
-        // gets there first, which may belong to another test (tracing-core 0.1.36); with two it asks both.
+        // tracing caches per log statement whether any subscriber is interested. With a single subscriber it checks
+        // only the first thread to reach the statement, which may belong to another test (tracing-core 0.1.36). With
+        // two, it checks both.
         let _second = tracing::Dispatch::new(tracing_subscriber::registry());
         let answers = [
             ("400 Bad Request", "\x08\x03\x12\x0eunexpected EOF", 0),
             ("404 Not Found", "404 page not found\n", 0),
             ("302 Found\r\nlocation: /login", "", 0),
             ("200 OK", "\n\x0b\x08\x01\x12\x07too old", 1),
-            // The OpenTelemetry Collector's usual one: a partial success that leaves nothing out.
+            // The OpenTelemetry Collector's usual response: a partial success with no rejected spans.
             ("200 OK", "\n\0", 2),
         ];
         let mut export = export(answers.iter().map(|(head, body, _)| answer(head, body)).collect());
@@ -366,7 +372,7 @@ mod tests {
             assert_eq!((export.sent.get(), export.dropped.get()), (sent, dropped), "{head}");
         }
         let text = std::fs::read_to_string(log.path()).unwrap();
-        let told = ["refuses spans", "it says 400: unexpected EOF", "takes spans again"];
+        let told = ["collector rejected spans", "returned HTTP 400: unexpected EOF", "accepting spans again"];
         assert_eq!(told.map(|part| text.matches(part).count()), [1, 1, 1], "{text}");
     }
 }

@@ -1,14 +1,15 @@
-//! What Tidegate adds to a trace: a span for each step of an event whose trace is recorded.
+//! Records a span for each processing step of an event whose trace is sampled.
 //!
 //! ```text
 //! the device's span ─► ingest: until it is on disk ─► uplink: until Pulsar's receipt ─► cloud: until it is stored
 //! ```
-//! The event's own attributes stay as they are; each step names its span to the next in what belongs to the way (on Pulsar the
-//! property `traceparent`). The id of a span is made of its parent and the event's name: the uplink knows the ingest's
-//! without a byte on disk, and what is sent or stored again after a crash has the same span, not another one.
+//! The event's own attributes are never changed. Each step passes its span to the next in transport metadata (the
+//! Pulsar property `traceparent`). A span ID is derived from the parent span and the event's source and ID. The uplink
+//! can therefore compute the ingest span's ID without storing it, and an event that is sent or stored again after a
+//! crash keeps its span.
 //!
-//! As with log lines, where spans go is a matter of the process ([`start`]) and not of its parts. Builds without the feature `otlp`
-//! send none: the configuration is refused, and the steps cost nothing.
+//! Like logging, span export is configured once per process ([`start`]). Builds without the `otlp` feature reject the
+//! trace configuration, and the span calls cost nothing.
 
 #[cfg(feature = "otlp")]
 mod export;
@@ -29,47 +30,47 @@ use crate::sys::clock::Clock;
 use crate::sys::random;
 use crate::sys::tasks::Tasks;
 
-/// A step on an event's way.
+/// A stage of event processing that gets its own span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// From the device to the disk.
+    /// From receiving the event until it is on the gateway's disk.
     Ingest,
-    /// From the disk to Pulsar.
+    /// From sending the event until Pulsar confirms it.
     Uplink,
-    /// From Pulsar to the sinks.
+    /// From consuming the event until the sinks have stored it.
     Cloud,
 }
 
-/// Where spans go.
+/// Settings for exporting spans to an OpenTelemetry collector.
 pub struct Collector {
-    /// `trace.otlp`; `None`: nowhere.
+    /// The collector's URL (`trace.otlp`). `None` disables span export.
     pub url: Option<String>,
-    /// `trace.token_file`: what is shown to it.
+    /// File with the credentials for the collector (`trace.token_file`).
     pub token_file: Option<PathBuf>,
-    /// Whom its clients trust.
+    /// Builds the TLS configuration used to verify the collector's certificate.
     pub trust: Trust,
-    /// `trace.sample`: the share of events without a trace that get one.
+    /// Fraction of untraced events for which a new trace is started (`trace.sample`).
     pub sample: f64,
-    /// What the process is: `edge` or `cloud`.
+    /// The kind of process, `edge` or `cloud`, used in `service.name`.
     pub mode: &'static str,
-    /// What tells the process from others of its mode.
+    /// The `service.instance.id` that distinguishes this process from others of the same kind.
     pub instance: String,
 }
 
-/// Reads `trace.ca_file`; else says what is wrong with it.
+/// Callback that reads `trace.ca_file` and returns a TLS configuration or an error message.
 pub type Trust = Box<dyn Fn() -> Result<TlsConfig, String> + Send + Sync>;
 
-/// The way to the task that sends spans. Nobody waits for it: a span that begins takes a place in its queue, or is dropped.
+/// Queue to the export task. It never blocks: a new span either reserves a slot or is dropped.
 #[derive(Debug)]
 pub struct Outlet {
     queue: mpsc::Sender<Ended>,
     dropped: Counter,
     clock: Clock,
-    /// An event without a trace gets one if a random number is below.
+    /// Sampling threshold: an untraced event starts a trace if a random `u64` is below this value.
     sampled_below: u64,
 }
 
-/// A span that has begun. Dropped without an end it never was.
+/// An open span. It is discarded if it is dropped without a call to [`Span::end`].
 #[derive(Debug)]
 pub struct Span {
     facts: Facts,
@@ -78,7 +79,7 @@ pub struct Span {
     place: mpsc::OwnedPermit<Ended>,
 }
 
-/// What is known of a span from its beginning.
+/// The IDs and attributes of a span that are known when it starts.
 #[derive(Clone, Debug, PartialEq)]
 struct Facts {
     step: Step,
@@ -90,9 +91,9 @@ struct Facts {
     ty: String,
 }
 
-/// A span as it is sent.
+/// A finished span that is waiting for export.
 #[derive(Debug)]
-#[cfg_attr(not(feature = "otlp"), allow(dead_code))] // nobody reads it there
+#[cfg_attr(not(feature = "otlp"), allow(dead_code))] // only the exporter reads the fields
 pub struct Ended {
     facts: Facts,
     lane: String,
@@ -102,22 +103,18 @@ pub struct Ended {
     took: Duration,
 }
 
-/// An event as a span names it.
+/// The trace context and identifying attributes of the event that a span describes.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject<'a> {
-    /// Its trace, as the step before left it.
+    /// The `traceparent` passed on by the previous step.
     pub traceparent: &'a str,
-    /// What goes with it.
     pub tracestate: Option<&'a str>,
-    /// See [`Event::id`].
     pub id: &'a str,
-    /// See [`Event::source`].
     pub source: &'a str,
-    /// See [`Event::ty`].
     pub ty: &'a str,
 }
 
-/// Sends spans from here on, once in a process, until `tasks` stop; what waits then is still sent.
+/// Starts exporting spans until `tasks` stop, then flushes the queue. Only the first call in a process has an effect.
 pub fn start(tasks: &Tasks, collector: Collector, clock: &Clock, metrics: &Metrics) {
     #[cfg(feature = "otlp")]
     export::start(tasks, collector, clock, metrics);
@@ -135,33 +132,33 @@ const fn outlet() -> Option<&'static Outlet> {
     None
 }
 
-/// A trace for an event that has none, if it is among those that get one.
+/// Starts a new trace for an untraced event, with the probability set by `trace.sample`.
 pub fn sample(event: &Event) -> Option<TraceContext> {
     let outlet = outlet().filter(|outlet| outlet.sampled_below > 0)?;
     (random::bits() < outlet.sampled_below).then(|| {
         let mut trace = [0; 16];
         trace[..8].copy_from_slice(&random::bits().to_be_bytes());
         trace[8..].copy_from_slice(&random::bits().to_be_bytes());
-        // It begins with the ingest's span: there is none before it.
+        // The ingest span is the root of the new trace.
         TraceParent::new(trace, span_id(trace, NO_PARENT, &event.source, &event.id)).into()
     })
 }
 
-/// An event begins to be taken in.
+/// Starts the ingest span of an event, if its trace is sampled.
 pub fn ingest(event: &Event) -> Option<Span> {
     outlet()?;
     let subject = Subject::of(event.extensions.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
     begin(Step::Ingest, Subject { id: &event.id, source: &event.source, ty: &event.ty, ..subject })
 }
 
-/// An event begins to be sent.
+/// Starts the uplink span of an event, if its trace is sampled.
 pub fn uplink(event: &EventRef<'_>) -> Option<Span> {
     outlet()?;
     let subject = Subject::of(event.extensions())?;
     begin(Step::Uplink, Subject { id: event.id, source: event.source, ty: event.ty, ..subject })
 }
 
-/// An event has come from Pulsar.
+/// Starts the cloud span of an event consumed from Pulsar, if its trace is sampled.
 pub fn cloud(subject: Subject<'_>) -> Option<Span> {
     begin(Step::Cloud, subject)
 }
@@ -177,7 +174,7 @@ fn begin(step: Step, subject: Subject<'_>) -> Option<Span> {
 }
 
 impl<'a> Subject<'a> {
-    /// The trace that these attributes name.
+    /// Extracts the trace context from extension attributes. The caller fills in the ID, source and type.
     fn of(attributes: impl Iterator<Item = (&'a str, &'a str)>) -> Option<Self> {
         let (mut traceparent, mut tracestate) = (None, None);
         for (name, value) in attributes {
@@ -192,7 +189,7 @@ impl<'a> Subject<'a> {
 }
 
 impl Facts {
-    /// `None`: its trace is not recorded.
+    /// Derives the span and parent IDs for `step`. Returns `None` if the trace context is invalid or not sampled.
     fn new(step: Step, subject: Subject<'_>) -> Option<Self> {
         let before = TraceParent::parse(subject.traceparent).filter(TraceParent::is_sampled)?;
         let id_below = |parent| span_id(before.trace, parent, subject.source, subject.id);
@@ -218,28 +215,29 @@ impl Facts {
 }
 
 impl Span {
-    /// It began earlier than it was known to.
+    /// Backdates the start of the span, for work that began before the event was parsed.
     #[must_use]
     pub fn since(self, begun: Instant) -> Self {
         Self { begun, ..self }
     }
 
-    /// The `traceparent` of what comes after this step.
+    /// Returns the `traceparent` to pass to the next step.
     pub fn traceparent(&self) -> String {
         self.facts.place.to_string()
     }
 
-    /// The step is done, or has failed.
+    /// Ends the span and queues it for export. `error` marks the step as failed.
     pub fn end(self, lane: &str, seq: Option<u64>, error: Option<String>) {
         let (at_ns, took) = (self.clock.unix_ns(), self.begun.elapsed());
         self.place.send(Ended { facts: self.facts, lane: lane.to_owned(), seq, error, at_ns, took });
     }
 }
 
-/// Stands for the parent of a trace's first span. No span has this id.
+/// Placeholder for the parent ID of a root span. No real span has this ID.
 const NO_PARENT: [u8; 8] = [0; 8];
 
-/// The id of an event's span below `parent`: always the same, and as hard to meet by chance as a random one.
+/// Derives a span ID by hashing the trace, the parent and the event's identity. It is deterministic, yet as unlikely to
+/// collide as a random ID.
 fn span_id(trace: [u8; 16], parent: [u8; 8], source: &str, id: &str) -> [u8; 8] {
     let mut hash = blake3::Hasher::new();
     hash.update(&trace).update(&parent).update(&(source.len() as u64).to_le_bytes());
@@ -266,7 +264,7 @@ mod tests {
         let begin = |step, traceparent: &str, id| Facts::new(step, subject(traceparent, id)).unwrap();
         let ingest = begin(Step::Ingest, DEVICE, "1");
         assert_eq!(ingest.parent, TraceParent::parse(DEVICE).map(|device| device.span));
-        // After the disk there is the event alone.
+        // Once the event is on disk, later spans are derived from the event alone.
         let uplink = begin(Step::Uplink, DEVICE, "1");
         assert_eq!(uplink.parent, Some(ingest.place.span));
         let cloud = begin(Step::Cloud, &uplink.place.to_string(), "1");
@@ -283,7 +281,7 @@ mod tests {
         let ingest = Facts::new(Step::Ingest, subject(&begun, "1")).unwrap();
         assert_eq!((ingest.parent, ingest.place.to_string()), (None, begun.clone()));
         assert_eq!(Facts::new(Step::Uplink, subject(&begun, "1")).unwrap().parent, Some(ingest.place.span));
-        // An alarm about it is another event of the same trace.
+        // An alarm about the event is a separate event in the same trace.
         assert_eq!(Facts::new(Step::Ingest, subject(&begun, "2")).unwrap().parent, Some(ingest.place.span));
     }
 

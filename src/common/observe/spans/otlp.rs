@@ -1,21 +1,21 @@
-//! Spans as OTLP says them in protobuf: what Tidegate uses of opentelemetry-proto's `trace.v1`, which is stable. [pure]
+//! OTLP protobuf encoding of spans: the subset of opentelemetry-proto's stable `trace.v1` that Tidegate needs. [pure]
 //!
-//! The official exporter would bring eight crates, a gRPC stack among them, for these few messages; queue, connection and TLS would
-//! still be ours.
+//! The official exporter would add eight crates, including a gRPC stack, for these few messages. The queue, connection
+//! handling and TLS would still have to be written here.
 
 use prost::{Message, Oneof};
 
 use super::{Ended, Step};
 
-/// Path of traces below a collector's address (OTLP 1.0, "OTLP/HTTP Request").
+/// URL path of the collector's trace endpoint (OTLP 1.0, "OTLP/HTTP Request").
 pub const PATH: &str = "/v1/traces";
 
-/// `SpanKind`s.
+/// Values of OTLP's `SpanKind` enum.
 const SERVER: i32 = 2;
 const PRODUCER: i32 = 4;
 const CONSUMER: i32 = 5;
 
-/// `Status.code` of a step that failed.
+/// OTLP `Status.code` for a failed span.
 const ERROR: i32 = 2;
 
 #[derive(Clone, PartialEq, Message)]
@@ -108,7 +108,7 @@ enum Value {
     Number(i64),
 }
 
-/// The answer to a request that was taken.
+/// Body of a successful export response (`ExportTraceServiceResponse`).
 #[derive(Clone, PartialEq, Message)]
 struct Response {
     #[prost(message, optional, tag = "1")]
@@ -123,23 +123,22 @@ struct PartialSuccess {
     error_message: String,
 }
 
-/// The answer to one that was refused: `google.rpc.Status`, of which the HTTP status says the rest.
+/// Body of an error response (`google.rpc.Status`). Only the message is decoded, because the HTTP status provides the
+/// code.
 #[derive(Clone, PartialEq, Message)]
 struct Refusal {
     #[prost(string, tag = "2")]
     message: String,
 }
 
-/// Who sends spans, the same in each request.
+/// The resource attributes that identify this process in every export request.
 #[derive(Clone, Debug)]
 pub struct Sender {
-    /// `service.name`.
     pub service: String,
-    /// `service.instance.id`.
     pub instance: String,
 }
 
-/// The body of a request with these spans.
+/// Encodes `spans` as the body of an OTLP export request.
 pub fn request(sender: &Sender, spans: &[Ended]) -> Vec<u8> {
     let version = env!("CARGO_PKG_VERSION");
     let attributes = vec![
@@ -153,14 +152,15 @@ pub fn request(sender: &Sender, spans: &[Ended]) -> Vec<u8> {
     Request { resource_spans: vec![ResourceSpans { resource, scope_spans }] }.encode_to_vec()
 }
 
-/// How many spans of a request that was taken the collector has left out, and why. They must not be sent again.
+/// Returns the number of rejected spans and the reason from a partial success response. These spans must not be
+/// retried.
 pub fn left_out(answer: &[u8]) -> Option<(usize, String)> {
     let PartialSuccess { rejected_spans, error_message } = Response::decode(answer).ok()?.partial_success?;
     let rejected = usize::try_from(rejected_spans).ok().filter(|rejected| *rejected > 0)?;
     Some((rejected, error_message))
 }
 
-/// Why a request was refused, if the answer says so as OTLP wants it.
+/// Extracts the message from an OTLP error response, if it has one.
 pub fn refusal(answer: &[u8]) -> Option<String> {
     Refusal::decode(answer).ok().map(|refusal| refusal.message).filter(|message| !message.is_empty())
 }
@@ -173,7 +173,7 @@ impl From<&Ended> for Span {
             Step::Uplink => ("uplink", PRODUCER),
             Step::Cloud => ("cloud", CONSUMER),
         };
-        // The names of OpenTelemetry's conventions for CloudEvents; the last two are ours.
+        // Attribute names follow OpenTelemetry's semantic conventions for CloudEvents, except `tidegate.*`.
         let mut attributes = vec![
             text("cloudevents.event_id", &facts.id),
             text("cloudevents.event_source", &facts.source),

@@ -1,4 +1,5 @@
-//! Puts a configuration into effect: what the machine chose, or the gateway's own file after a change of it.
+//! Applies a configuration to the running gateway, either for the trial state machine or after a reload of the local
+//! file.
 
 use super::gateway::Gateway;
 use super::{Keeper, Running, policy, probe, proven, trial_of};
@@ -9,20 +10,20 @@ use tidegate_config::{Changes, EdgeConfig, OwnFile, Warning};
 use tidegate_fleet::artefact::Trust;
 
 impl<G: Gateway> Keeper<G> {
-    /// See [`crate::downlink::trial::Action::Apply`].
+    /// Performs [`crate::downlink::trial::Action::Apply`] and returns the result for the state machine.
     pub(super) async fn apply(&mut self, generation: u64, place: Place) -> Input {
         let trial = trial_of(&self.machine, place);
         self.running = Running::new(place, generation, trial);
         let what = probe::name(&place);
         match trial {
-            Some(number) => tracing::info!(%number, "{what} is on trial"),
-            None => tracing::info!("{what} runs"),
+            Some(number) => tracing::info!(%number, "starting a trial of {what}"),
+            None => tracing::info!("applying the settings of {what}"),
         }
         let applied = match self.load(self.own.clone(), place).await {
             Ok((config, warnings)) => {
                 warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
                 let same = self.settings == self.settings_of(&config);
-                // What the link has found with these settings counts.
+                // Keep the addresses that the fallback search verified with these same settings.
                 if let Some(looked) = self.looking.take().filter(|_| same) {
                     self.proven = looked.proven;
                 }
@@ -43,13 +44,14 @@ impl<G: Gateway> Keeper<G> {
                 Input::Applied { generation }
             }
             Err(detail) => {
-                tracing::error!(reason = detail, "{what} cannot be applied");
+                tracing::error!(reason = detail, "cannot apply the settings of {what}");
                 Input::NotApplied { generation, detail }
             }
         }
     }
 
-    /// Puts `config` into effect, or on trial. What was found at the addresses of other settings says nothing about it.
+    /// Applies `config`, provisionally if `on_trial`. Addresses verified so far stay valid only if the link settings
+    /// are the `same`.
     async fn put(&mut self, config: EdgeConfig, place: Place, on_trial: bool, same: bool) -> Result<Changes, String> {
         if !same {
             self.proven = if on_trial { Vec::new() } else { self.proven_before(place) };
@@ -61,13 +63,13 @@ impl<G: Gateway> Keeper<G> {
         self.live.apply(config, allowed).await
     }
 
-    /// The control link's.
+    /// Returns the control link settings for `config`.
     pub(super) fn settings_of(&self, config: &EdgeConfig) -> Option<Settings> {
-        // Its addresses were read when it was checked.
+        // The addresses were already parsed successfully when the configuration was checked.
         Settings::of(config, self.live.cluster_of(config), self.live.incarnation()).unwrap_or_default()
     }
 
-    /// Events go to another cluster: so does the control link.
+    /// Moves the control link to the cluster that events have failed over to.
     pub(super) async fn follow_cluster(&mut self) {
         let settings = self.settings_of(self.live.wanted());
         if self.looking.is_some() || settings == self.settings {
@@ -76,11 +78,11 @@ impl<G: Gateway> Keeper<G> {
         let generation = self.connection.generation;
         self.set_link(settings, generation);
         self.teller.down();
-        let detail = "the control link goes to another cluster, as the events do".to_owned();
+        let detail = "the control link is following the uplink to another cluster".to_owned();
         self.feed(Input::Disconnected { generation, detail }).await;
     }
 
-    /// What was on trial and is committed takes effect as a whole.
+    /// Applies the deferred parts of the configuration on trial, once the state machine has committed it.
     pub(super) async fn keep(&mut self) -> Option<Input> {
         let generation = self.running.generation;
         if self.running.trial.is_none() || !self.machine.keeps(generation) {
@@ -91,23 +93,22 @@ impl<G: Gateway> Keeper<G> {
         self.lead_models();
         self.keep_proven().await;
         let detail = kept.err()?;
-        tracing::error!(reason = detail, "what is committed cannot be applied");
+        tracing::error!(reason = detail, "cannot apply the committed configuration");
         Some(Input::NotApplied { generation, detail })
     }
 
-    /// The configuration of `place` over `own`.
+    /// Loads the document stored at `place` and applies it on top of the local configuration `own`.
     pub(super) async fn load(&self, own: OwnFile, place: Place) -> Result<(EdgeConfig, Vec<Warning>), String> {
         let Some(store) = self.store.clone() else { return Ok((own.alone().clone(), Vec::new())) };
         let load = move || store::load(&own, store.slots(), &place);
-        tokio::task::spawn_blocking(load).await.unwrap_or_else(|e| Err(format!("reading it failed: {e}")))
+        tokio::task::spawn_blocking(load).await.unwrap_or_else(|e| Err(format!("cannot read the document: {e}")))
     }
 
-    /// The control link uses what is in effect.
+    /// Points the control link at the Pulsar settings of the current configuration.
     pub(super) fn connect(&mut self, generation: u64) {
         self.set_link(self.settings_of(self.live.wanted()), generation);
     }
 
-    /// The control link uses these.
     pub(super) fn set_link(&mut self, settings: Option<Settings>, generation: u64) {
         let connection = &mut self.connection;
         (connection.generation, connection.up, connection.told) = (generation, false, false);
@@ -119,19 +120,20 @@ impl<G: Gateway> Keeper<G> {
         self.lead_models();
     }
 
-    /// The gateway's own file may have changed: it is read again under what runs.
+    /// Reloads the local configuration and reapplies the running document on top of it.
     pub(super) async fn reread(&mut self) {
         let own = match (self.again)() {
             Ok(own) => own,
             Err(errors) => {
-                tracing::error!(errors = %errors, "asked to reload, but the configuration is wrong; the one before stays in effect");
+                tracing::error!(errors = %errors, "reload failed: the configuration file is invalid; keeping the previous configuration");
                 return;
             }
         };
-        // What it says is right for its own addresses, and those in use stay until a restart.
+        // The new file is valid for its own listen addresses, but the current ones stay in use until a restart.
         if own.alone().identity.mode.is_none() && self.live.wanted().is_reached() {
             tracing::error!(
-                "asked to reload, but without identity.mode everybody would be let in at the addresses that are in use until a restart; write it down, or restart; the configuration before stays in effect"
+                "reload failed: without identity.mode, the current listen addresses would admit every client; set \
+                 identity.mode or restart. The previous configuration stays in effect"
             );
             return;
         }
@@ -141,7 +143,8 @@ impl<G: Gateway> Keeper<G> {
             Err(reason) => {
                 tracing::error!(
                     reason,
-                    "asked to reload, but what was pushed does not fit the file any more; the one before stays in effect"
+                    "reload failed: the pushed document is not valid with the new local configuration; keeping the \
+                     previous configuration"
                 );
                 return;
             }
@@ -159,25 +162,27 @@ impl<G: Gateway> Keeper<G> {
                     let keys = changes.at_restart.join("; ");
                     tracing::warn!(
                         keys,
-                        "these take effect at the next start only: systemctl restart tidegate-edge, or the like"
+                        "some changed keys take effect only after a restart (for example, systemctl restart \
+                         tidegate-edge)"
                     );
                 }
             }
             Err(error) => {
                 self.own = before;
-                tracing::error!(%error, "asked to reload, but that failed; the configuration before stays in effect");
+                tracing::error!(%error, "reload failed: cannot apply the new configuration; keeping the previous configuration");
             }
         }
     }
 
-    /// What the own file says about pushed configuration, and where the control link goes.
+    /// Applies reloaded `[downlink]` and `[uplink]` settings to the trusted keys, the trial policy and the control
+    /// link.
     fn follow(&mut self, changes: &Changes) {
         if changes.downlink {
             let keyring = self.store.as_ref().and_then(|store| store.keyring());
             match self.inbox.set_own(&self.own.alone().downlink, keyring) {
                 Ok(None) => {}
-                Ok(Some(refusal)) => tracing::warn!(%refusal, "the stored keyring does not count any more"),
-                Err(error) => tracing::error!(%error, "downlink: the keys before stay in force"),
+                Ok(Some(refusal)) => tracing::warn!(%refusal, "the stored keyring is no longer valid with the reloaded root keys"),
+                Err(error) => tracing::error!(%error, "cannot load the keys in [downlink]; keeping the previous keys"),
             }
             self.publish_trust(self.inbox.trust().clone());
             self.machine.set_policy(policy(self.own.alone()));
@@ -187,7 +192,7 @@ impl<G: Gateway> Keeper<G> {
         }
     }
 
-    /// Who takes commands believes the same.
+    /// Publishes the trusted keys to the command receiver and the model agent.
     pub(super) fn publish_trust(&self, trust: Trust) {
         self.trust.send_replace(trust.into());
     }

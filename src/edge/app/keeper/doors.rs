@@ -1,9 +1,10 @@
-//! Whether devices still get in: a configuration that shuts out all of them is no good, although Pulsar is reached.
+//! Checks that devices can still send events during a trial. A configuration that locks out all devices fails, even if
+//! it reaches Pulsar.
 //!
-//! It is asked where devices' events were accepted shortly before the switch, or where nobody knows because the process
-//! ended in the trial. Then one accepted event is enough, unless it may have come in before the switch and waited for the disk.
-//! When none comes, refusals decide: with some the trial fails; with none the devices are quiet, and nothing is held against the
-//! configuration. A site without devices waits for nothing.
+//! The check runs if device events were accepted shortly before the switch, or if that is unknown because the process
+//! restarted during the trial. One accepted event passes the check, unless it may have arrived before the switch and
+//! waited for the disk. If no event is accepted, rejections decide: any rejection fails the trial, and none means that
+//! the devices are idle. A site without devices skips the check.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -16,35 +17,33 @@ use super::Keeper;
 use super::gateway::Gateway;
 use crate::ingest::identity::QUOTA;
 
-/// How often it is looked whether somebody came in.
+/// Interval for polling the count of accepted events.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// What is stored within this time of the first look may have been let in by the configuration before (seen on a busy machine:
-/// a shut door was taken for an open one). A part of the time there is, if that is short.
+/// Events stored this soon after the check starts are ignored, because the previous configuration may have admitted
+/// them. On a busy machine, such events once hid a lockout. Short checks use a quarter of their time instead.
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// Refusals because of a quota count only after this time. The smallest quota is one event a second, and after a restart less
-/// than a second of the trial may remain.
+/// Minimum observation time before quota rejections count. The smallest quota is one event per second, and after a
+/// restart less than a second of the trial may remain.
 const QUOTA_TELLS_AFTER: Duration = Duration::from_secs(2);
 
-/// Looks at what was accepted that are remembered, over the confirm time.
+/// Number of samples of the accepted-event count taken per `downlink.trial_timeout`.
 const SAMPLES: u32 = 4;
 
-/// What devices did since the start.
+/// Cumulative counts of accepted events and rejected requests from devices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Visits {
-    /// Events that were accepted from them.
     pub accepted: u64,
-    /// Refusals by reason: who they are, what they may, how much.
+    /// Number of rejections by reason (authentication, permissions or quota).
     pub refused: BTreeMap<&'static str, u64>,
 }
 
-/// Counts visits whenever it is asked. Cheap to clone.
+/// Source of the current [`AccessCounts`]. Cheap to clone.
 #[derive(Clone)]
 pub struct Doors(Arc<dyn Fn() -> Visits + Send + Sync>);
 
 impl Doors {
-    /// As `count` says.
     pub fn new(count: impl Fn() -> Visits + Send + Sync + 'static) -> Self {
         Self(Arc::new(count))
     }
@@ -53,7 +52,8 @@ impl Doors {
         (self.0)()
     }
 
-    /// `Ok`: an event was accepted by what runs now, or nobody was refused since `before` and `within` that time.
+    /// Succeeds as soon as the current configuration accepts an event, or after `within` if no device was rejected
+    /// since `before`.
     async fn open(self, before: Visits, within: Duration) -> Result<(), String> {
         let until = Instant::now() + within;
         let settle = SETTLE.min(within / 4);
@@ -72,7 +72,7 @@ impl Doors {
     }
 }
 
-/// Decides for a period without accepted events whether devices were refused between `before` and `now`.
+/// Fails if devices were rejected between `before` and `now`. Called for a period without accepted events.
 fn judge(before: &Visits, now: &Visits, watched: Duration) -> Result<(), String> {
     let since = |(reason, n): (&&'static str, &u64)| {
         let more = n.saturating_sub(before.refused.get(*reason).copied().unwrap_or(0));
@@ -83,21 +83,21 @@ fn judge(before: &Visits, now: &Visits, watched: Duration) -> Result<(), String>
     if refused.is_empty() {
         return Ok(());
     }
-    Err(format!("devices sent events before, and all are refused: {}", refused.join(", ")))
+    Err(format!("devices sent events before the change, but now all are rejected: {}", refused.join(", ")))
 }
 
-/// What was accepted in the last while.
+/// Recent samples of the accepted-event count, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Before(VecDeque<(Instant, u64)>);
 
 impl<G: Gateway> Keeper<G> {
-    /// When the accepted events are to be counted next.
+    /// Returns the time at which the next sample is due.
     pub(super) fn next_sample(&self) -> Instant {
-        let every = self.own.alone().downlink.confirm / SAMPLES;
+        let every = self.own.alone().downlink.trial_timeout / SAMPLES;
         self.before.0.back().map_or_else(Instant::now, |(at, _)| *at + every)
     }
 
-    /// Counts them.
+    /// Records the current accepted-event count and drops the oldest sample.
     pub(super) fn sample(&mut self) {
         let now = (Instant::now(), self.live.doors().count().accepted);
         while self.before.0.len() > SAMPLES as usize {
@@ -106,19 +106,20 @@ impl<G: Gateway> Keeper<G> {
         self.before.0.push_back(now);
     }
 
-    /// Devices sent events lately.
+    /// Returns whether devices have sent events since the oldest sample.
     fn was_busy(&self) -> bool {
         let now = self.live.doors().count().accepted;
         self.before.0.front().is_some_and(|(_, then)| now > *then)
     }
 
-    /// What runs from now on is on trial: what came in until here counts as before it.
+    /// Records the baseline for the device access check at the start of a trial, if devices were recently active.
     pub(super) fn mark_doors(&mut self, at_start: bool) {
         let busy = at_start || self.was_busy();
         self.running.visits = busy.then(|| self.live.doors().count());
     }
 
-    /// Whether devices get in; what remains of the trial leaves time to say that they do not.
+    /// Runs the device access check. It uses three quarters of the remaining trial time, so that a failure is reported
+    /// before the timeout.
     pub(super) fn doors_open(&self) -> impl Future<Output = Result<(), String>> + Send + 'static {
         let left = self.machine.left_ms(self.now()).map(|ms| Duration::from_millis(ms) * 3 / 4);
         let asked = self.running.visits.clone().zip(left).map(|(visits, left)| self.live.doors().open(visits, left));
@@ -152,8 +153,8 @@ mod tests {
         assert_eq!(open().await, Ok(()), "quiet");
         refused.store(31, Ordering::Relaxed);
         let shut = open().await.unwrap_err();
-        assert!(shut.ends_with("all are refused: 28 x no-credential"), "{shut}");
-        // One that came in before the switch and was stored after it is none that was let in.
+        assert!(shut.ends_with("all are rejected: 28 x no-credential"), "{shut}");
+        // An event received before the switch and stored after it does not count as accepted by the new configuration.
         accepted.store(8, Ordering::Relaxed);
         assert!(open().await.is_err());
         come.store(1, Ordering::Relaxed);

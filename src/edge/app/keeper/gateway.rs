@@ -1,4 +1,4 @@
-//! What the keeper needs of the gateway that runs; `live` is the real one.
+//! The config agent's interface to the running gateway. `RunningEdge` is the production implementation.
 
 use tokio::sync::{mpsc, watch};
 
@@ -11,91 +11,93 @@ use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::report::{Lane, Lost};
 
-/// Type of the event that a probe sends.
+/// CloudEvents type of the probe event that a trial sends.
 pub const PROBE_TYPE: &str = "tidegate.probe";
 
-/// A running gateway whose configuration can change.
+/// A running gateway that can be reconfigured without a restart.
 pub trait Gateway: Send + Sync + 'static {
-    /// Where receipts are counted from.
+    /// Baseline of receipt counts, against which a probe detects new receipts.
     type Marks: Send + Sync;
 
-    /// What keeps `config` from being applied although it reads well. May block on the files that it names.
+    /// Checks that a valid `config` can also be applied on this machine. May block while reading the files that it
+    /// refers to.
     fn check(config: &EdgeConfig) -> Result<(), String>;
 
-    /// What runs or is on trial, all of it.
+    /// Returns the configuration on trial, including its deferred parts, or else the one in effect.
     fn wanted(&self) -> &EdgeConfig;
 
-    /// The outbox's life.
+    /// Returns the random ID of the outbox.
     fn incarnation(&self) -> &str;
 
-    /// What waits in each lane.
     fn waiting(&self) -> Vec<Lane>;
 
-    /// What the lanes have lost since the outbox was made.
+    /// Returns the events that the lanes have lost since the outbox was created.
     fn lost(&self) -> Vec<Lost>;
 
-    /// Which of the clusters of `config` is in use.
+    /// Returns the index of the cluster in use, among the clusters of `config`.
     fn cluster_of(&self, _config: &EdgeConfig) -> usize {
         0
     }
 
-    /// Changes when events go to another cluster.
+    /// Returns a receiver that changes when events fail over to another cluster.
     fn cluster(&self) -> Option<watch::Receiver<usize>> {
         None
     }
 
-    /// Another gateway with the same identity wants to deliver.
+    /// Returns whether another gateway is trying to deliver under the same identity.
     fn has_twin(&self) -> bool {
         false
     }
 
-    /// Puts `new` into effect, all that can be without a restart; events go to the `allowed` ones of its addresses. The
-    /// error says why it is not; then the next one is applied as a whole.
+    /// Applies every change in `new` that needs no restart. Events are sent only to the `allowed` addresses. After an
+    /// error, the next configuration is applied in full.
     fn apply(&mut self, new: EdgeConfig, allowed: Allowed) -> impl Future<Output = Result<Changes, String>> + Send;
 
-    /// Puts `new` on trial: what could lose events when it is undone waits for [`Gateway::deliver`] or [`Gateway::keep`].
+    /// Applies `new` for a trial. Changes that could lose events on a revert wait for [`Self::switch_uplink`] or
+    /// [`Self::commit`].
     fn try_out(&mut self, new: EdgeConfig) -> impl Future<Output = Result<Changes, String>> + Send;
 
-    /// The control link has found what assigned it: events may go the way of what is on trial, to these addresses.
+    /// Applies the uplink settings on trial, after the control link has found the assignment at the `allowed`
+    /// addresses.
     fn deliver(&mut self, allowed: Allowed) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Events may go to these of the addresses in effect.
+    /// Restricts the uplink to the `allowed` addresses of the configuration in effect.
     fn allow(&mut self, allowed: Allowed) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// What was on trial is kept: the rest of it takes effect.
+    /// Applies the deferred parts of the configuration on trial.
     fn keep(&mut self) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Receipts count from now on. `committed`: while something is on trial, what was committed before.
+    /// Returns the current receipt counts as a baseline for probes. During a trial, `committed` is the previously
+    /// committed configuration.
     fn marks(&self, committed: Option<&EdgeConfig>) -> Self::Marks;
 
-    /// Answers `probe` once Pulsar has acknowledged enough since `from`; dropped when nobody asks any more.
+    /// Acknowledges `probe` once every probed lane has a new receipt since `from`. Dropping the future cancels the
+    /// probe.
     fn probe(&self, from: &Self::Marks, probe: Probe) -> impl Future<Output = ()> + Send + 'static;
 
-    /// What devices do.
     fn doors(&self) -> Doors;
 
-    /// The operator's own check. The error says how it failed.
+    /// Runs the operator's health command (`downlink.health_command`).
     fn health(&self, own: &Downlink) -> impl Future<Output = Result<(), String>> + Send + 'static {
         let (command, time) = (own.health_command.clone(), own.health_timeout);
         async move { health::run(&command, time).await }
     }
 }
 
-/// A question for a receipt.
+/// A request to prove that events reach Pulsar, with the channel for the result.
 pub struct Probe {
     pub(super) number: u64,
-    /// What can be sent where nothing waits.
+    /// The event to append to a lane that has no backlog.
     pub event: Event,
     pub(super) answers: mpsc::Sender<Input>,
 }
 
 impl Probe {
-    /// It is there.
     pub async fn acknowledged(self) {
         let _ = self.answers.send(Input::ProbeAcknowledged { probe: self.number }).await;
     }
 
-    /// Why it is not there yet, for the report.
+    /// Records why there is no receipt yet. The reason is reported if the trial times out.
     pub async fn not_yet(&self, detail: String) {
         let _ = self.answers.send(Input::ProbeRefused { probe: self.number, detail }).await;
     }

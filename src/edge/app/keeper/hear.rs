@@ -1,4 +1,4 @@
-//! What the control link brings: connections, the inbox, commands for devices.
+//! Handles events from the control link: connection changes, inbox messages and device commands.
 
 use std::time::Duration;
 
@@ -18,20 +18,18 @@ use tidegate_config::{Changes, OwnFile};
 use tidegate_fleet::artefact::Offer;
 use tidegate_pulsar::wire::Address;
 
-/// The reason of a refusal that will be none once the disk has room.
+/// Rejection reason for a message that could not be written to disk. The message is retried.
 const NOT_STORED: &str = "not-stored";
 
-/// What the disk does not take now is tried again after this: room on a full one comes with what the uplink delivers.
+/// Retry delay for an inbox message that could not be stored. A full disk regains space as the uplink delivers events.
 const READ_AGAIN: Duration = Duration::from_secs(30);
 
-/// An inbox message.
 #[derive(Clone)]
 pub(super) struct Letter {
-    /// The settings that it was read with.
+    /// Generation of the link settings with which the message was read.
     pub generation: u64,
-    /// At which of their addresses.
     pub at: Address,
-    /// Nothing of it is verified.
+    /// The raw message, not yet verified.
     pub bytes: Bytes,
 }
 
@@ -48,24 +46,26 @@ impl<G: Gateway> Keeper<G> {
                 self.teller.down();
                 self.feed(Input::Disconnected { generation, detail: why }).await;
             }
-            // Of settings that are not in use any more.
+            // Ignore events from link settings that are no longer in use.
             Heard::Connected { .. } | Heard::Disconnected { .. } => {}
             Heard::Inbox { generation, at, bytes } => self.read(Letter { generation, at, bytes }).await,
             Heard::Empty { generation, at } => self.found(generation, at, None).await,
             Heard::Command { bytes, taken } => {
-                // Without keys nobody is believed: it stays where it is until there are some.
+                // Without keys no command can be verified, so it stays in Pulsar until keys are configured.
                 if self.inbox.is_open()
                     && let Err(e) = self.orders.try_send((bytes, taken))
                 {
-                    tracing::warn!(reason = %e, "a command is left in Pulsar for now");
+                    tracing::warn!(reason = %e, "cannot queue a device command; it stays in Pulsar and will be redelivered");
                 }
             }
             Heard::Unfit { reason, detail, .. } => self.refuse(detail.clone().as_bytes(), reason, detail),
         }
     }
 
-    /// The machine hears that Pulsar is connected. On trial that is not enough, nor where a document says what Pulsar is: it
-    /// must be the one that has the assignment, or no other one would ever come.
+    /// Notifies the trial state machine that Pulsar is connected.
+    ///
+    /// During a trial, or if a document sets the Pulsar addresses, the cluster must also hold this gateway's
+    /// assignment. Otherwise the gateway could never receive another one.
     pub(super) async fn consider_connection(&mut self) {
         let generation = self.connection.generation;
         if !self.connection.up || self.connection.told {
@@ -74,7 +74,7 @@ impl<G: Gateway> Keeper<G> {
         match self.needed() {
             Some(number) if self.connection.seen < number => {
                 let detail =
-                    format!("connected, but the inbox there does not hold assignment {number} of this gateway");
+                    format!("connected, but this gateway's inbox on that cluster does not contain assignment {number}");
                 self.feed(Input::Disconnected { generation, detail }).await;
             }
             _ => {
@@ -88,7 +88,7 @@ impl<G: Gateway> Keeper<G> {
         }
     }
 
-    /// This is the Pulsar that assigns: events go there.
+    /// Switches the uplink to the settings on trial, now that their cluster is known to hold the assignment.
     async fn deliver(&mut self, generation: u64) -> Input {
         match self.live.deliver(self.allowed()).await {
             Ok(()) => {
@@ -101,11 +101,11 @@ impl<G: Gateway> Keeper<G> {
         }
     }
 
-    /// Looks at an inbox message; what cannot be stored now is looked at again later.
+    /// Verifies and handles an inbox message. If its contents cannot be stored, the message is retried later.
     pub(super) async fn read(&mut self, letter: Letter) {
         self.unread = None;
         if self.reopen.is_some() {
-            // Kept for the moment from which on there are files.
+            // Keep the message until the store has been opened.
             self.unread = Some((Instant::now() + READ_AGAIN, letter));
             return;
         }
@@ -117,15 +117,15 @@ impl<G: Gateway> Keeper<G> {
         if let Some((envelope, trust)) = keyring {
             let version = trust.keyring_version();
             if let Err(reason) = self.on_disk("the keyring", move |store| store.keep_keyring(&envelope)).await {
-                // What stands on it does not count either.
+                // The rest of the message may depend on this keyring, so it must wait too.
                 return self.read_later(letter, format!("keyring {version}: {reason}"));
             }
-            tracing::info!(version, "a newer keyring is in force");
+            tracing::info!(version, "switched to a newer keyring");
             self.publish_trust(trust.clone());
             self.inbox.believe(trust);
         }
         refused.into_iter().for_each(|refusal| self.tell_refused(refusal.code(), refusal.to_string()));
-        // First, so that what is new begins on a link that is known to be there.
+        // Record the address first, so that a new trial starts with the link known to be up.
         self.found(letter.generation, letter.at.clone(), asks.number()).await;
         let stored = match asks {
             Asks::Try(offer) => {
@@ -143,28 +143,30 @@ impl<G: Gateway> Keeper<G> {
         }
     }
 
-    /// The cloud hears once of each message that waits for the disk; it is no decision.
+    /// Schedules a retry of a message that could not be stored. The cloud gets one report per message, which is not a
+    /// final decision.
     fn read_later(&mut self, letter: Letter, reason: String) {
-        self.refuse(&letter.bytes, NOT_STORED, format!("{reason}; it is tried again every {READ_AGAIN:?}"));
+        self.refuse(&letter.bytes, NOT_STORED, format!("{reason}; retrying every {READ_AGAIN:?}"));
         self.unread = Some((Instant::now() + READ_AGAIN, letter));
     }
 
-    /// An authentic assignment that is new. The error says why it cannot be stored.
+    /// Stores a new, verified assignment and offers it to the trial. Fails if the assignment cannot be stored.
     async fn offered(&mut self, offer: Offer) -> Result<(), String> {
         let Offer { assignment, document, accepted } = offer;
         let number = assignment.at();
-        // Before it counts as taken: after a kill in between it is offered again.
+        // Store the models before marking the assignment as accepted, so that it is offered again after a crash in
+        // between.
         self.assign_models(number, assignment.models).await?;
-        self.on_disk("what was assigned", move |store| store.keep_accepted(&accepted)).await?;
+        self.on_disk("the assignment", move |store| store.keep_accepted(&accepted)).await?;
         self.inbox.took(accepted);
         let digest = document.as_ref().map(|document| document.sha256.bytes());
-        tracing::info!(%number, reason = assignment.reason, by = assignment.by, "a configuration is assigned");
+        tracing::info!(%number, reason = assignment.reason, by = assignment.by, "received a new configuration assignment");
         if let (Some(document), Some(digest)) = (document, digest) {
             self.remember_version(digest, Some(document.version));
             let text = Bytes::from(document.text);
             let (own, checked, now) = (self.own.clone(), text.clone(), self.live.wanted().uplink.clone());
             let check = tokio::task::spawn_blocking(move || valid::<G>(&own, &checked, &now));
-            let checked = check.await.unwrap_or_else(|e| Err(format!("it cannot be checked: {e}")));
+            let checked = check.await.unwrap_or_else(|e| Err(format!("cannot validate the document: {e}")));
             if let Err(detail) = checked {
                 self.feed(Input::Rejected { number, detail }).await;
                 return Ok(());
@@ -175,45 +177,47 @@ impl<G: Gateway> Keeper<G> {
         Ok(())
     }
 
-    /// Stores something before it counts. The error says why it cannot be.
+    /// Runs `write` on a blocking thread and logs a failure. `what` names the data in the log message.
     pub(super) async fn on_disk(
         &self,
         what: &str,
         write: impl FnOnce(&store::Store) -> std::io::Result<()> + Send + 'static,
     ) -> Result<(), String> {
-        let Some(store) = self.store.clone() else { return Err("there is nowhere to store it".to_owned()) };
+        let Some(store) = self.store.clone() else { return Err("the store for pushed configuration is not open".to_owned()) };
         let written = tokio::task::spawn_blocking(move || write(&store)).await;
         let written = written.map_err(|e| e.to_string()).and_then(|written| written.map_err(|e| e.to_string()));
         written.inspect_err(|reason| {
-            tracing::error!(reason, "{what} cannot be stored, and does not count yet; trying again in {READ_AGAIN:?}");
+            tracing::error!(reason, "cannot store {what}, so it is not in effect yet; retrying in {READ_AGAIN:?}");
         })
     }
 }
 
-/// Whether the document can be tried here: it is right over the own file, all of it can take effect without a restart, and
-/// what it names is there.
+/// Checks that a document can go on trial: it is valid on top of the local configuration, needs no restart, and the
+/// files that it refers to exist.
 fn valid<G: Gateway>(own: &OwnFile, text: &[u8], now: &Uplink) -> Result<(), String> {
-    let text = std::str::from_utf8(text).map_err(|_| "it is not UTF-8".to_owned())?;
+    let text = std::str::from_utf8(text).map_err(|_| "the document is not valid UTF-8".to_owned())?;
     let overlaid = own.with(Pushed { name: DOCUMENT, text }).map_err(|errors| store::one_line(&errors.to_string()))?;
     let changes = Changes::between(own.alone(), &overlaid.config);
     if !changes.at_restart.is_empty() {
         let keys = changes.at_restart.join("; ");
-        return Err(format!("these cannot take effect without a restart, so they cannot be tried: {keys}"));
+        return Err(format!("the document cannot go on trial, because these keys need a restart: {keys}"));
     }
     renames_no_cluster(now, &overlaid.config.uplink)?;
     G::check(&overlaid.config)
 }
 
-/// Pulsar knows what it has by the producer's name, and the cluster's is a part of it: what is under way when that changes and
-/// a kill -9 comes would arrive twice (seen, tests/hostile_configs). Between two clusters that cannot be helped, and the
-/// cloud mode removes it.
+/// Rejects a document that renames the cluster but keeps its addresses.
+///
+/// Pulsar deduplicates by producer name, which includes the cluster name. After a rename followed by `kill -9`,
+/// in-flight events would arrive twice (seen in tests/hostile_configs). When moving between two clusters such
+/// duplicates are unavoidable, and the cloud mode removes them.
 fn renames_no_cluster(now: &Uplink, new: &Uplink) -> Result<(), String> {
     if now.cluster == new.cluster || now.pulsar != new.pulsar {
         return Ok(());
     }
     Err(format!(
-        "uplink.cluster: {:?} instead of {:?} at the same addresses: events under way would arrive twice; leave it out, \
-         or name the other cluster's addresses in uplink.pulsar",
+        "uplink.cluster is {:?} instead of {:?} at the same addresses, so in-flight events would arrive twice; \
+         remove the key, or set uplink.pulsar to the other cluster's addresses",
         new.cluster, now.cluster
     ))
 }

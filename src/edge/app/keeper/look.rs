@@ -1,4 +1,5 @@
-//! Looks elsewhere with the control link alone, while what runs has lost its own: the rest goes on as it is.
+//! Tries the Pulsar settings of another configuration when the control link has been down for a long time. Only the
+//! control link is affected.
 
 use super::Keeper;
 use super::gateway::Gateway;
@@ -6,19 +7,20 @@ use super::probe;
 use crate::downlink::trial::{Input, Place};
 use tidegate_pulsar::wire::Address;
 
-/// Where the control link looks.
+/// State of the control link while it uses fallback settings.
 pub(super) struct Looking {
-    /// Those of its addresses at which the assignment was found.
+    /// Fallback addresses at which the assignment was found.
     pub proven: Vec<Address>,
 }
 
 impl<G: Gateway> Keeper<G> {
-    /// See [`crate::downlink::trial::Action::Look`].
+    /// Performs [`crate::downlink::trial::Action::TryFallbackLink`].
     pub(super) async fn look(&mut self, generation: u64, place: Place) -> Option<Input> {
         let what = probe::name(&place);
         let own = self.settings_of(self.live.wanted());
         if place == self.running.place {
-            tracing::info!("nothing was found elsewhere: the control link goes on with {what}");
+            tracing::info!("the fallback settings did not reach the cloud; the control link returns to the Pulsar settings of \
+                 {what}");
             self.looking = None;
             self.running.generation = generation;
             self.set_link(own, generation);
@@ -29,10 +31,10 @@ impl<G: Gateway> Keeper<G> {
         let not_there = |detail: String| Some(Input::NotApplied { generation, detail });
         match settings {
             Err(reason) => not_there(reason),
-            Ok(None) => not_there("it names no Pulsar".to_owned()),
-            Ok(settings) if settings == own => not_there("it has the same link".to_owned()),
+            Ok(None) => not_there("the fallback configuration has no Pulsar address".to_owned()),
+            Ok(settings) if settings == own => not_there("the fallback configuration has the same link settings".to_owned()),
             Ok(settings) => {
-                tracing::warn!("the control link has been down for long: it looks where {what} would");
+                tracing::warn!("the control link has been down for a long time; trying the Pulsar settings of {what}");
                 self.looking = Some(Looking { proven: Vec::new() });
                 self.set_link(settings, generation);
                 None

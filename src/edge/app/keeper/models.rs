@@ -1,4 +1,4 @@
-//! Models as a part of what is assigned: handed to the loop that keeps them, and told of in its words.
+//! Passes the models of an assignment to the model agent, and forwards the model agent's reports to the cloud.
 
 use std::time::Duration;
 
@@ -14,27 +14,27 @@ use crate::downlink::trial::Number;
 use tidegate_fleet::artefact::ModelAssigned;
 use tidegate_fleet::report::{MODELS_NOT_STORED, ModelOutcome, ModelPresent, What};
 
-/// Models that cannot be stored for so long count as refused, or a roll-out would wait for this gateway for ever. The cloud waits as
-/// long for one that refuses a whole assignment.
+/// Time after which models that cannot be stored are reported as rejected, so that a rollout does not wait forever. The
+/// cloud waits equally long for a gateway that rejects a whole assignment.
 const UNSTORED_MAX: Duration = Duration::from_secs(300);
 
-/// What the keeper knows of models.
+/// The config agent's handle to the model agent, and how much of its state has been reported.
 pub(super) struct Kept {
     models: Option<(Models, watch::Receiver<Shown>)>,
-    /// Their directory cannot be used yet: from here they come.
+    /// Yields the model agent once the models directory becomes usable.
     coming: Option<oneshot::Receiver<Option<Models>>>,
-    /// Reports up to this one are on their way.
+    /// Sequence number of the last model report queued for sending.
     told: u64,
-    /// As the cloud has heard of them.
+    /// The model status last reported to the cloud.
     present: Vec<ModelPresent>,
-    /// When another version was put to use.
+    /// When the status of a model last changed, for example by activating another version.
     changed_at: Option<Instant>,
-    /// The assignment whose models cannot be stored, and since when.
+    /// The assignment whose models cannot be stored, and the time of the first failure.
     unstored: Option<(Number, Instant)>,
 }
 
-/// How often the gateway says how its models do after one was put to use, and for how long: a roll-out's gates look at it. Of
-/// 50,000 gateways in one wave that are 3,300 reports per second for ten minutes.
+/// Faster status reports after a model change, for a rollout's gates: pairs of (time since the change, interval). For
+/// 50,000 gateways in one wave, this means 3,300 reports per second for ten minutes.
 const WATCHED: [(Duration, Duration); 2] =
     [(Duration::from_secs(30), Duration::from_secs(5)), (Duration::from_secs(600), Duration::from_secs(15))];
 
@@ -44,7 +44,7 @@ impl Kept {
         Self { models, coming: None, told: 0, present: Vec::new(), changed_at: None, unstored: None }
     }
 
-    /// Those that `coming` gives, now or later.
+    /// Uses the model agent from `coming` if it has already started, and otherwise waits for it in [`Self::changed`].
     pub(super) fn coming(mut coming: oneshot::Receiver<Option<Models>>) -> Self {
         match coming.try_recv() {
             Err(TryRecvError::Empty) => Self { coming: Some(coming), ..Self::new(None) },
@@ -52,7 +52,7 @@ impl Kept {
         }
     }
 
-    /// Something about them has changed, or they have come.
+    /// Completes when the model agent starts or publishes a new snapshot.
     pub(super) async fn changed(&mut self) {
         if let Some(coming) = &mut self.coming {
             let came = coming.await.ok().flatten();
@@ -70,16 +70,17 @@ impl Kept {
         }
     }
 
-    /// Hands over what is assigned. The error says why it cannot be stored.
+    /// Passes assigned models to the model agent. Fails if they cannot be stored.
     async fn assign(&self, number: Number, assigned: &[ModelAssigned]) -> Result<(), String> {
         match &self.models {
             _ if assigned.is_empty() => Ok(()),
             Some((models, _)) => models.assign(number, assigned.to_vec()).await,
-            None => Err("models cannot be looked after now (see the log)".to_owned()),
+            None => Err("the model agent is not running (see the log)".to_owned()),
         }
     }
 
-    /// Hands over what waits. The error is what there is to tell while that is in vain: nothing at first.
+    /// Retries an assignment of pending models. On failure, returns the rejections to report, which are empty until
+    /// [`UNSTORED_MAX`] has passed.
     async fn assign_again(&mut self, waiting: &WaitingModels) -> Result<(), Vec<What>> {
         let WaitingModels { at, models } = waiting;
         let Err(detail) = self.assign(*at, models).await else {
@@ -92,7 +93,7 @@ impl Kept {
             return Err(Vec::new());
         }
         let refused = |model: &ModelAssigned| What::Model {
-            seq: 0, // before all that the models' own record will number
+            seq: 0, // lower than any sequence number that the model agent assigns
             epoch: at.epoch,
             number: at.n,
             name: model.name.clone(),
@@ -104,19 +105,19 @@ impl Kept {
         Err(models.iter().map(refused).collect())
     }
 
-    /// The cloud has a report.
+    /// Marks model report `seq` as acknowledged by the cloud.
     pub(super) fn acknowledged(&self, seq: u64) {
         if let Some((models, _)) = &self.models {
             models.acknowledged(seq);
         }
     }
 
-    /// A report was not sent: all that is not acknowledged is told again with the next presence.
+    /// Makes the next presence report resend all unacknowledged model reports. Called after a send has failed.
     pub(super) fn tell_again(&mut self) {
         self.told = 0;
     }
 
-    /// What there is, and what keeps an assigned one from being fetched.
+    /// Returns the status of all models, and the reason why a download is delayed, if any.
     pub(super) fn status(&self) -> (Vec<ModelPresent>, Option<String>) {
         self.models.as_ref().map_or_else(Default::default, |(models, shown)| {
             let Shown { mut present, waits_for, .. } = shown.borrow().clone();
@@ -125,7 +126,7 @@ impl Kept {
         })
     }
 
-    /// In how long the cloud wants to hear how they do; `None`: it need not hurry.
+    /// Returns the shortened report interval that applies after a model change, or `None` for the normal interval.
     pub(super) fn told_in(&self) -> Option<Duration> {
         let (models, shown) = self.models.as_ref()?;
         let is_scored = shown.borrow().present.iter().any(|model| models.scores(&model.name).is_some());
@@ -135,34 +136,36 @@ impl Kept {
 }
 
 impl<G: Gateway> Keeper<G> {
-    /// Hands over an assignment's models. If they cannot be stored they wait, and do not hold up its document: it may be what
-    /// makes room. The error says why they cannot even wait.
+    /// Passes an assignment's models to the model agent, or saves them as pending if that fails.
+    ///
+    /// Pending models do not block the assignment's document, which may be the change that frees disk space. Fails if
+    /// the pending models cannot be saved either.
     pub(super) async fn assign_models(&mut self, at: Number, models: Vec<ModelAssigned>) -> Result<(), String> {
         let Err(reason) = self.models.assign(at, &models).await else { return Ok(()) };
         let waiting = WaitingModels { at, models };
-        self.on_disk("what is assigned of models", move |store| store.keep_waiting_models(&waiting)).await?;
+        self.on_disk("the list of assigned models", move |store| store.keep_waiting_models(&waiting)).await?;
         self.tell_refused(
             MODELS_NOT_STORED,
-            format!("assignment {at}: {reason}; its models are tried again every minute"),
+            format!("assignment {at}: {reason}; retrying its models every minute"),
         );
         Ok(())
     }
 
-    /// Hands over the models that wait, if there are any.
+    /// Retries the assignment of pending models, if there are any.
     pub(super) async fn assign_waiting_models(&mut self) {
         let Some(store) = self.store.clone() else { return };
         let Some(waiting) = store.waiting_models() else { return };
         if let Err(refused) = self.models.assign_again(&waiting).await {
-            // With every presence while it is so.
+            // Repeated with every presence report while the failure lasts.
             for what in refused {
                 self.teller.tell(self.report(what), tell::Kind::Passing);
             }
         } else if let Err(reason) = store.forget_waiting_models() {
-            tracing::debug!(%reason, "models that were assigned are handed over once more");
+            tracing::debug!(%reason, "cannot remove the list of pending models; they will be assigned again");
         }
     }
 
-    /// Packs are read where what runs has its Pulsar, not where something on trial or a search has it.
+    /// Passes the current link settings to the model agent, except during a trial or a fallback search.
     pub(super) fn lead_models(&self) {
         if let Some((models, _)) = &self.models.models
             && self.running.trial.is_none()
@@ -172,7 +175,7 @@ impl<G: Gateway> Keeper<G> {
         }
     }
 
-    /// Tells the cloud what it has not heard yet.
+    /// Sends new model reports to the cloud, and triggers a presence report if the status of a model has changed.
     pub(super) fn tell_models(&mut self) {
         let Some((_, shown)) = &mut self.models.models else { return };
         let Shown { reports, present, .. } = shown.borrow_and_update().clone();
@@ -180,12 +183,12 @@ impl<G: Gateway> Keeper<G> {
         for told in reports.iter().filter(|told| told.seq > self.models.told) {
             let report = self.report(What::from(told));
             if !self.teller.tell(report, tell::Kind::Model(told.seq)) {
-                break; // the rest with the next presence
+                break; // the rest is sent with the next presence report
             }
             told_up_to = told.seq;
         }
         self.models.told = told_up_to;
-        // How far a fetch is, is told with the next presence.
+        // Download progress alone does not trigger a report; it is sent with the next regular one.
         let settled: Vec<ModelPresent> =
             present.into_iter().map(|model| ModelPresent { fetching: None, ..model }).collect();
         if settled != self.models.present {

@@ -1,22 +1,21 @@
-//! Asks the running configuration for a proof: that a real event arrives on the real path, and that the operator's own
-//! check succeeds.
+//! Tests the running configuration: a real event must reach Pulsar on the normal path, and the operator's health
+//! command must succeed.
 //!
-//! **Why this proves that the gateway can go on.** A configuration strands a gateway when nothing goes up any more, or when
-//! no other configuration comes down. What is asked for covers both, each on the connection that will carry it later:
+//! **Why this is sufficient.** A configuration strands a gateway if events can no longer be delivered, or if no new
+//! configuration can arrive. The checks cover both cases, each on the connection that will be used afterward:
 //!
-//! - *Up.* A receipt of Pulsar for an event of the lane that takes what no other lane takes, and of each lane that the
-//!   committed configuration does not have, counted from the moment at which its way up was in effect. The
-//!   uplink's links of before have ended by then, if anything about them has changed, so the receipt came over a
-//!   connection that was made with this configuration: address, TLS, credentials, tenant, topic, producer, limits. Only
-//!   receipts count. A lane's confirmed position also moves when a broker says at a connection what it already has, which
-//!   shows that somebody is there and not that anything can be stored. Whose event it is does not matter: with a backlog
-//!   the backlog's own receipts are the proof, at once and however long it is, and when the outbox is full nothing must
-//!   be appended. Without one a `tidegate.probe` goes the way of all events: outbox, disk, lane.
-//! - *Down.* The control link is connected with this configuration, and this gateway's inbox, read over that connection,
-//!   holds the assignment on trial or a newer one. Any Pulsar can be connected to; only the one that central operations
-//!   write to has that (`hear`). This comes first: another Pulsar would take events as well as ours does, and then they
-//!   would be there (`live`).
-//! - *In.* Devices that sent events before are not all refused (`doors`).
+//! - *Uplink.* Pulsar must send a receipt for the default lane, and for each lane that the committed configuration does
+//!   not have. Receipts count from the moment the new uplink settings take effect. If any of them changed, the old
+//!   connections are closed by then. The receipt therefore tests the new address, TLS, credentials, tenant, topic,
+//!   producer and limits. Only receipts count: a lane's cursor also moves when a broker reports on connect what it
+//!   already has, which does not show that it can store anything. Any event will do. With a backlog of any length, its
+//!   receipts are immediate proof, and nothing needs to be appended to a full outbox. Without a backlog, a
+//!   `tidegate.probe` event takes the normal path through the outbox, the disk and the lane.
+//! - *Control link.* The link must connect with this configuration, and the inbox read over that connection must
+//!   contain the assignment on trial or a newer one. Any Pulsar cluster may accept a connection, but only the one that
+//!   the cloud writes to has the assignment (`control_messages`). This check comes first, because the wrong cluster
+//!   would accept events too, and they would end up there (`running_edge`).
+//! - *Ingest.* If devices sent events before, they must not all be rejected now (`device_access`).
 
 use super::gateway::{Gateway, PROBE_TYPE, Probe};
 use super::{Keeper, Running};
@@ -27,7 +26,7 @@ use tidegate_common::sys::random;
 use tidegate_config::EdgeConfig;
 
 impl<G: Gateway> Keeper<G> {
-    /// From now on receipts count for what runs.
+    /// Records the receipt baseline: only receipts from now on count for the running configuration.
     pub(super) async fn prove_from_here(&mut self) {
         let committed = match self.running.trial {
             Some(_) => self.committed().await,
@@ -44,7 +43,7 @@ impl<G: Gateway> Keeper<G> {
         Some(config)
     }
 
-    /// Asks for receipts, until they are there or another probe takes its place.
+    /// Starts a probe that waits for receipts, and cancels the previous probe.
     pub(super) fn probe(&mut self, number: u64) {
         let Running { marks, over, probe_over, generation, .. } = &mut self.running;
         probe_over.cancel();
@@ -58,7 +57,7 @@ impl<G: Gateway> Keeper<G> {
         });
     }
 
-    /// Asks whether devices get in, and for the operator's own check.
+    /// Starts the device access check, followed by the operator's health command.
     pub(super) fn check_health(&mut self, check: u64) {
         let (doors, command) = (self.doors_open(), self.live.health(&self.own.alone().downlink));
         let run = async move {
@@ -93,17 +92,17 @@ fn event(node: &str, generation: u64, now_ms: i64) -> Event {
     }
 }
 
-/// Nothing of it runs any more.
+/// Cancels the probes and health checks of a configuration that has been replaced.
 impl<G: Gateway> Drop for Running<G> {
     fn drop(&mut self) {
         self.over.cancel();
     }
 }
 
-/// What is told of a place in logs.
+/// Describes a configuration source for log messages.
 pub(super) fn name(place: &Place) -> String {
     match place.digest() {
-        None => "the gateway's own file alone".to_owned(),
-        Some(digest) => format!("the document {}", super::sha256(&digest)),
+        None => "the local configuration".to_owned(),
+        Some(digest) => format!("document {}", super::sha256(&digest)),
     }
 }

@@ -1,6 +1,8 @@
-//! At which addresses this gateway's assignment was found. A pushed document may name more than one cluster, by mistake or
-//! because a name has another owner now, and any cluster takes events: they go where central operations write to this
-//! gateway, and nowhere else. A failover pair has the inbox on both sides.
+//! Tracks the Pulsar addresses at which this gateway's assignment was found, and restricts events to them.
+//!
+//! A pushed document may point at more than one cluster, by mistake or because a host name has changed owner, and any
+//! cluster accepts events. Events must go only to a cluster where the cloud writes this gateway's inbox. In a failover
+//! pair, both clusters have the inbox.
 
 use super::gateway::Gateway;
 use super::{Keeper, sha256};
@@ -9,12 +11,14 @@ use crate::uplink::Allowed;
 use tidegate_config::EdgeConfig;
 use tidegate_pulsar::wire::Address;
 
-/// Where events may go with `config`, when `proven` are the addresses at which the assignment was found. Who wrote `own`
-/// says that its addresses, those of all its clusters, are ours, without any control topic; and where nobody is believed
-/// nothing is ever found.
+/// Returns the addresses that may receive events under `config`, given the `proven` addresses at which the assignment
+/// was found.
+///
+/// The addresses of all clusters in the local configuration `own` are trusted without a control topic. If no keys are
+/// configured, no assignment can ever be found, so all addresses are allowed.
 pub fn allowed(own: &EdgeConfig, config: &EdgeConfig, proven: &[Address]) -> Allowed {
     let keys = &own.downlink;
-    let believes_nobody = keys.roots.is_empty() && keys.artefact_keys.is_empty() && keys.controller_keys.is_empty();
+    let believes_nobody = keys.root_keys.is_empty() && keys.artifact_keys.is_empty() && keys.controller_keys.is_empty();
     let mut ours = addresses(own);
     if believes_nobody || addresses(config).iter().all(|address| ours.contains(address)) {
         return Allowed::All;
@@ -29,18 +33,19 @@ fn addresses(config: &EdgeConfig) -> Vec<Address> {
 }
 
 impl<G: Gateway> Keeper<G> {
-    /// Where the events of what runs may go.
+    /// Returns the addresses that may receive events under the running configuration.
     pub(super) fn allowed(&self) -> Allowed {
         allowed(self.own.alone(), self.live.wanted(), &self.proven)
     }
 
-    /// What is stored of `place`: its addresses were found before.
+    /// Returns the verified addresses stored on disk for the document at `place`.
     pub(super) fn proven_before(&self, place: Place) -> Vec<Address> {
         let stored = self.store.as_ref().zip(place.digest());
         stored.map(|(store, digest)| store.proven(sha256(&digest))).unwrap_or_default()
     }
 
-    /// The assignment that must be found before events go anywhere; `None`: none.
+    /// Returns the assignment that a cluster must hold before it may receive events, or `None` if there is no such
+    /// requirement.
     pub(super) fn needed(&self) -> Option<Number> {
         if self.looking.is_some() {
             return Some(self.machine.record().settled);
@@ -49,7 +54,8 @@ impl<G: Gateway> Keeper<G> {
         self.running.trial.or_else(|| restricted.then_some(self.machine.record().committed.number))
     }
 
-    /// The inbox at `at` holds assignment `number` of this gateway; `None`: none that could be believed.
+    /// Handles the result of reading the inbox at address `at`. `number` is the assignment found there, or `None` if
+    /// there was no authentic one.
     pub(super) async fn found(&mut self, generation: u64, at: Address, number: Option<Number>) {
         if generation < self.connection.since {
             return;
@@ -57,7 +63,7 @@ impl<G: Gateway> Keeper<G> {
         let needed = self.needed();
         let Some(number) = number.filter(|number| *number >= needed.unwrap_or_default()) else {
             if needed.is_some() && (self.looking.is_some() || !self.proven.contains(&at)) {
-                tracing::debug!(address = %at, "nothing is assigned to this gateway there");
+                tracing::debug!(address = %at, "the required assignment is not in the inbox at this address; trying the next address");
                 self.link.elsewhere();
             }
             return;
@@ -75,13 +81,13 @@ impl<G: Gateway> Keeper<G> {
         if is_new && (self.running.trial.is_none() || self.connection.told) {
             let allowed = self.allowed();
             if let Err(reason) = self.live.allow(allowed).await {
-                tracing::error!(reason, "events cannot go to one more address");
+                tracing::error!(reason, "cannot add a newly verified address to the uplink");
             }
             self.keep_proven().await;
         }
     }
 
-    /// Stores what was found: a start needs no control link before events go there.
+    /// Stores the verified addresses, so that after a restart events can be sent without waiting for the control link.
     pub(super) async fn keep_proven(&self) {
         let digest = self.running.place.digest().filter(|_| self.running.trial.is_none());
         let (Some(digest), Some(store)) = (digest, self.store.clone()) else { return };
@@ -91,7 +97,8 @@ impl<G: Gateway> Keeper<G> {
         let proven = self.proven.clone();
         let kept = tokio::task::spawn_blocking(move || store.keep_proven(sha256(&digest), &proven)).await;
         if let Err(reason) = kept.map_err(|e| e.to_string()).and_then(|kept| kept.map_err(|e| e.to_string())) {
-            tracing::warn!(reason, "after a start events wait until the control link has found the assignment again");
+            tracing::warn!(reason, "cannot store the verified addresses; after a restart, delivery waits until the control link finds \
+                 the assignment again");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A gateway whose files of pushed configuration could not be used at the start: it takes them up as soon as they can be,
-//! without a visit.
+//! Retries opening the store for pushed configuration if it was unusable at startup, so that the gateway recovers
+//! without a site visit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use super::gateway::Gateway;
 use super::{Keeper, policy, trial_of, work};
 use crate::downlink::keeper::{Begun, Store, begin, open_inbox};
 
-/// First wait; it doubles up to [`WAIT_MAX`].
+/// Delay before the first retry. It doubles up to [`WAIT_MAX`].
 const WAIT_FIRST: Duration = Duration::from_secs(5);
 
-/// A full disk that got room, or one that was mended, is found within this.
+/// Maximum retry delay, which bounds the time to notice that a disk has free space again or was repaired.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// When it is looked first, and the wait before.
+/// Returns the time of the first retry and the delay that precedes it.
 pub(super) fn first() -> (Instant, Duration) {
     (Instant::now() + WAIT_FIRST, WAIT_FIRST)
 }
 
 impl<G: Gateway> Keeper<G> {
-    /// Looks whether the files can be used now, and then goes on with what they say.
+    /// Tries to open the store. Resumes from the stored state on success, and schedules another attempt otherwise.
     pub(super) async fn reopen(&mut self) {
         let Some((_, waited)) = self.reopen else { return };
         let (own, policy) = (self.own.clone(), policy(self.own.alone()));
@@ -37,17 +37,17 @@ impl<G: Gateway> Keeper<G> {
             Err(reason) => Err(reason),
         };
         if let Err(reason) = taken_up {
-            tracing::debug!(reason, "pushed configuration still cannot be kept");
+            tracing::debug!(reason, "the store for pushed configuration is still unusable");
             let wait = (waited * 2).min(WAIT_MAX);
             self.reopen = Some((Instant::now() + wait, wait));
         }
     }
 
-    /// As at a start, but that the gateway runs already.
+    /// Resumes from the stored trial state as at startup, but on a gateway that is already running.
     async fn take_up(&mut self, begun: Begun, store: Store) -> Result<(), String> {
         let settled = begun.machine.record().settled;
         let inbox = open_inbox(self.own.alone(), Some(&store), settled).map_err(|e| e.to_string())?;
-        tracing::info!(dir = %store.dir().display(), "pushed configuration can be kept now");
+        tracing::info!(dir = %store.dir().display(), "opened the store for pushed configuration; pushed documents are accepted again");
         let store = Arc::new(store);
         self.jobs = work::start(&self.tasks, Some(store.clone()), self.answers.clone());
         (self.store, self.inbox, self.reopen) = (Some(store), inbox, None);

@@ -1,4 +1,5 @@
-//! What the gateway tells the cloud: decisions until they are acknowledged, refusals, and that it is there.
+//! Sends the gateway's reports to the cloud: decisions (repeated until acknowledged), rejections, lost events and
+//! presence.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,52 +17,51 @@ use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{Lost, NodeReport, What};
 
-/// Reports that wait for the link; decisions come again by themselves, and presence does too.
+/// Capacity of the report queue. Overflow is harmless for decisions and presence reports, which are repeated anyway.
 const QUEUE_MAX: usize = 32;
 
-/// Refusals that are kept for a link that is down. They are not on disk: what is refused has changed nothing.
+/// Maximum number of rejection reports kept while the link is down. They are held only in memory, because a rejection
+/// changes no state.
 const REFUSED_MAX: usize = 16;
 
-/// The next presence comes at the latest after this.
+/// Maximum interval between two presence reports.
 const PRESENT_EVERY: Duration = Duration::from_secs(60);
 
-/// What was lost is told again after this, for clouds that have begun anew.
+/// Interval for repeating an unchanged report of lost events, in case the cloud has started over with empty state.
 const LOST_EVERY: Duration = Duration::from_secs(3600);
 
-/// What a report is about.
+/// The kind of a report, which determines how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A decision, told until it is acknowledged.
+    /// The outcome of a trial, with its sequence number. Repeated until acknowledged.
     Decided(u64),
-    /// What became of a model, told until it is acknowledged.
+    /// The outcome of a model assignment, with its sequence number. Repeated until acknowledged.
     Model(u64),
-    /// A refusal.
     Refused,
-    /// What was lost.
     Lost,
-    /// True for the moment only.
+    /// A report of momentary state, such as presence. Never retried.
     Passing,
 }
 
-/// A report, and what became of it.
+/// A report together with the result of sending it.
 pub struct Sent {
     report: NodeReport,
     kind: Kind,
     result: Result<(), NotSent>,
 }
 
-/// Sends reports one after the other in the background.
+/// Sends reports in order on a background task.
 pub struct Teller {
     queue: mpsc::Sender<(NodeReport, Kind)>,
     refused: VecDeque<NodeReport>,
-    /// While the link is up.
+    /// Time of the next presence report. `None` while the link is down.
     present_at: Option<Instant>,
-    /// What was told of lost events last, and when.
+    /// Time and contents of the last report of lost events.
     lost: Option<(Instant, Vec<Lost>)>,
 }
 
 impl Teller {
-    /// Sends through `link` until the tasks stop.
+    /// Spawns the task that sends reports through `link`, and returns a receiver for the results.
     pub fn start(tasks: &Tasks, link: Link) -> (Self, mpsc::Receiver<Sent>) {
         let (queue, mut reports) = mpsc::channel::<(NodeReport, Kind)>(QUEUE_MAX);
         let (sent, told) = mpsc::channel(1);
@@ -77,7 +77,7 @@ impl Teller {
         (Self { queue, refused: VecDeque::new(), present_at: None, lost: None }, told)
     }
 
-    /// Puts a report on its way; whether there was room.
+    /// Queues a report for sending. Returns `false` if the queue is full.
     pub fn tell(&mut self, report: NodeReport, kind: Kind) -> bool {
         let sent = self.queue.try_send((report, kind));
         let there_was = sent.is_ok();
@@ -101,19 +101,19 @@ impl Teller {
         self.refused.push_back(report);
     }
 
-    /// When the gateway says next that it is there.
+    /// Returns the time of the next presence report, or `None` while the link is down.
     pub fn next_presence(&self) -> Option<Instant> {
         self.present_at
     }
 
-    /// Something has changed that the cloud wants to know.
+    /// Makes the next presence report due immediately, if the link is up.
     pub fn present_soon(&mut self) {
         if self.present_at.is_some() {
             self.present_at = Some(Instant::now());
         }
     }
 
-    /// The link is up: what waited is told, and that the gateway is there.
+    /// Resends unsent rejections and makes a presence report due. Called when the link connects.
     pub fn up(&mut self) {
         self.present_at = Some(Instant::now());
         self.lost = None;
@@ -126,14 +126,15 @@ impl Teller {
         }
     }
 
-    /// The link is down.
     pub fn down(&mut self) {
         self.present_at = None;
     }
 }
 
-/// Without a key only what is true for the moment is sent, so that the cloud can show that it is lacking: it drops what is not
-/// signed, and a receipt for that would end what it has to hear.
+/// Sends one report. Without a signing key, only transient reports are sent, so that the cloud can show that the key is
+/// missing.
+///
+/// The cloud drops unsigned reports, and a receipt for one would stop the retries of a report that it never processed.
 async fn send(link: &Link, report: &NodeReport, kind: Kind) -> Result<(), NotSent> {
     if kind != Kind::Passing && !link.signs() {
         return Err(NotSent::Unsigned);
@@ -142,7 +143,7 @@ async fn send(link: &Link, report: &NodeReport, kind: Kind) -> Result<(), NotSen
 }
 
 impl<G: Gateway> Keeper<G> {
-    /// A report of this moment.
+    /// Builds a report with the gateway's current state and `what` as its body.
     pub(super) fn report(&self, what: What) -> NodeReport {
         let (committed, trial) = status::running(self.machine.record());
         let node = &self.own.alone().node;
@@ -159,7 +160,7 @@ impl<G: Gateway> Keeper<G> {
         }
     }
 
-    /// Says that the gateway is there.
+    /// Sends a presence report and all overdue reports, then schedules the next one.
     pub(super) async fn present(&mut self) {
         self.assign_waiting_models().await;
         let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), PRESENT_EVERY.as_secs());
@@ -173,13 +174,13 @@ impl<G: Gateway> Keeper<G> {
         self.tell_models();
         self.teller.repeat_refused();
         self.have_key();
-        // A fleet that came up together does not speak together for ever.
+        // Add jitter, so that gateways that started together do not keep reporting at the same time.
         let share = (random::bits() % 1024) as f64 / 1024.0;
         let every = self.models.told_in().unwrap_or(PRESENT_EVERY);
         self.teller.present_at = Some(Instant::now() + every.mul_f64(0.75 + 0.25 * share));
     }
 
-    /// Says what was lost, if the cloud does not know.
+    /// Reports lost events if the list has changed or [`LOSS_REPORT_INTERVAL`] has passed.
     fn tell_lost(&mut self) {
         let losses = self.live.lost();
         let is_known = |(at, told): &(Instant, Vec<Lost>)| *told == losses && at.elapsed() < LOST_EVERY;
@@ -191,7 +192,8 @@ impl<G: Gateway> Keeper<G> {
         self.teller.tell(report, Kind::Lost);
     }
 
-    /// A disk that was full at the start has room by now, or can be read.
+    /// Tries again to load or create the report key if it is missing. The disk may have been full or unreadable at
+    /// startup.
     fn have_key(&self) {
         if self.link.signs() {
             return;
@@ -204,7 +206,7 @@ impl<G: Gateway> Keeper<G> {
         });
     }
 
-    /// What became of a report.
+    /// Handles the result of sending a report: marks it as acknowledged or arranges a retry.
     pub(super) async fn sent(&mut self, sent: Sent) {
         let Sent { report, kind, result } = sent;
         match (kind, result) {
@@ -212,7 +214,7 @@ impl<G: Gateway> Keeper<G> {
             (Kind::Model(seq), Ok(())) => self.models.acknowledged(seq),
             (_, Ok(())) => {}
             (kind, Err(reason)) => {
-                tracing::debug!(%reason, ?kind, "a report was not sent");
+                tracing::debug!(%reason, ?kind, "cannot send a report to the cloud");
                 if matches!(kind, Kind::Model(_)) {
                     self.models.tell_again();
                 }
@@ -246,7 +248,7 @@ mod tests {
             accepted: None,
             what: What::Leaving,
         };
-        // Past the key it is the link's turn, which has no Pulsar here.
+        // A report that passes the key check reaches the link, which has no Pulsar in this test.
         let (waits, goes): (Result<(), _>, Result<(), _>) = (Err(NotSent::Unsigned), Err(NotSent::Off));
         assert_eq!(send(&link, &report, Kind::Decided(1)).await, waits);
         assert_eq!(send(&link, &report, Kind::Passing).await, goes);

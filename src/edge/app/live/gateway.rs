@@ -1,4 +1,4 @@
-//! The running edge as the keeper knows it: what takes effect when, and receipts on the real path.
+//! Implements the config agent's interface for the running edge, including probes that wait for real Pulsar receipts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,16 +18,17 @@ use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::report;
 use tidegate_storage::outbox::{Outbox, Writer};
 
-/// How often it is looked whether Pulsar has acknowledged something.
+/// Interval at which a probe polls the receipt counters.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// What keeps a lane from its receipt is told after so many looks: a broker that is well has answered by then.
+/// Number of polls between reports of why a lane has no receipt yet. A healthy broker responds within this time.
 const TELL_EVERY: u32 = 20;
 
-/// Ranges of lost events that are reported, of all lanes together: some 30 KB. Of more, neighbours are told as one.
+/// Maximum number of lost-event ranges in a report, across all lanes (about 30 KB). Beyond that, adjacent ranges are
+/// merged.
 const LOSSES_MAX: usize = 256;
 
-/// What one lane has shown before.
+/// A lane's count of confirmed events at the start of a trial.
 pub struct Mark {
     lane: String,
     acknowledged: Acknowledged,
@@ -83,7 +84,7 @@ impl Gateway for Live {
     }
 
     fn has_twin(&self) -> bool {
-        self.uplink.links().snapshot().values().any(|link| link.twin.is_some())
+        self.uplink.links().snapshot().values().any(|link| link.duplicate_identity.is_some())
     }
 
     async fn apply(&mut self, new: EdgeConfig, allowed: Allowed) -> Result<Changes, String> {
@@ -108,7 +109,7 @@ impl Gateway for Live {
 
     fn marks(&self, committed: Option<&EdgeConfig>) -> Self::Marks {
         let lanes = &Live::wanted(self).lanes;
-        // They are open: it was applied.
+        // The lanes are open, because the configuration has been applied.
         let routed = Router::new(lanes, &self.outbox).map(|router| router.table());
         let mut names: Vec<String> = routed.iter().map(|table| table.lane_for(PROBE_TYPE).lane().to_owned()).collect();
         if let Some(committed) = committed {
@@ -135,7 +136,7 @@ impl Gateway for Live {
     fn probe(&self, from: &Self::Marks, probe: Probe) -> impl Future<Output = ()> + Send + 'static {
         let lane = |mark: &Mark| {
             let writer = self.outbox.writer(&mark.lane)?;
-            // An id of its own in each lane.
+            // Each lane's probe event gets its own ID.
             let event = Some(Event { id: random::uuid_v7(), ..probe.event.clone() });
             Some(Lane { writer, acknowledged: mark.acknowledged.clone(), from: mark.from, event })
         };
@@ -150,16 +151,15 @@ impl Gateway for Live {
     }
 }
 
-/// A probe.
+/// A running probe, with the lanes that still need a receipt.
 struct Asked {
     lanes: Vec<Lane>,
-    /// See [`Live::probes`].
     probes: Arc<AtomicU64>,
     outbox: Outbox,
     links: Links,
 }
 
-/// What one lane has to show.
+/// A lane whose count of confirmed events must rise above `from`.
 struct Lane {
     writer: Writer,
     acknowledged: Acknowledged,
@@ -168,7 +168,7 @@ struct Lane {
 }
 
 impl Asked {
-    /// Answers once all lanes have their receipt, and before that why one has none yet.
+    /// Acknowledges the probe once every lane has a receipt. Until then, reports why a receipt is missing.
     async fn until_acknowledged(mut self, probe: Probe) {
         let mut told = None;
         for look in 1_u32.. {
@@ -186,9 +186,11 @@ impl Asked {
         }
     }
 
-    /// A lane where nothing waits gets an event, once. What waits is as good; and when a broker turns out to have that
-    /// already, so that nothing is left without a receipt, one is sent after all. Not before the lane's link is up: in a
-    /// lane that Pulsar does not have it would stay for ever, also when the configuration is undone.
+    /// Appends one probe event to each connected lane that has no backlog.
+    ///
+    /// A backlog serves as proof too. If the broker turns out to have the whole backlog already, no receipt arrives,
+    /// and the probe event is appended after all. The lane must be connected first: in a lane without a Pulsar topic,
+    /// the event would stay forever, even after the configuration is reverted.
     async fn append(&mut self) -> Result<(), String> {
         let (status, links) = (self.outbox.status(), self.links.snapshot());
         let is_up = |name: &str| links.get(name).is_some_and(|link| link.state == LinkState::Up);
@@ -198,7 +200,7 @@ impl Asked {
                 && is_up(lane.writer.lane())
                 && let Some(event) = lane.event.take()
             {
-                // Before it is stored: it must never look like a device's.
+                // Count the probe before it is stored, so that it is never mistaken for a device's event.
                 self.probes.fetch_add(1, Ordering::Relaxed);
                 lane.writer.append(vec![event]).await.map_err(|e| e.to_string())?;
             }
@@ -206,7 +208,7 @@ impl Asked {
         Ok(())
     }
 
-    /// What keeps the first lane from getting one.
+    /// Describes why the first remaining lane has no receipt yet.
     fn trouble(&self) -> Option<String> {
         let name = self.lanes.first()?.writer.lane();
         let links = self.links.snapshot();

@@ -1,4 +1,4 @@
-//! What a configuration on trial must not do to events that were accepted before it.
+//! Tests that a configuration on trial does not harm events accepted before the trial.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use tidegate_storage::outbox::{AppendError, testing};
 
 const MIB: u64 = 1 << 20;
 
-/// A gateway without Pulsar that runs `config`.
+/// Starts a gateway with `config` and no Pulsar.
 fn running(config: &EdgeConfig) -> Live {
     let (clock, metrics, tasks) = (Clock::system(), Metrics::default(), Tasks::new());
     let State { outbox, router, hub, upstream, bridging, inference, .. } =
@@ -48,7 +48,8 @@ fn running(config: &EdgeConfig) -> Live {
     }
 }
 
-/// Sends more than the outbox can hold. How many events it has given up for that since it was opened, and what it holds.
+/// Sends more than the outbox can hold. Returns the number of events evicted since it was opened, and the amount it
+/// holds.
 async fn overfill(live: &Live) -> (u64, u64) {
     let writer = live.outbox.writer("a").unwrap();
     for _ in 0..100 {
@@ -82,7 +83,7 @@ async fn a_document_gives_up_events_only_once_it_is_kept_and_leaves_no_such_rule
     let (kept, _) = overfill(&live).await;
     assert!(kept > 0, "kept");
 
-    // Nor does one that refuses stay when it is undone.
+    // A policy that rejects events when full also ends when its trial is reverted.
     live.try_out(refuses).await.unwrap();
     let (on_trial, _) = overfill(&live).await;
     live.apply(drops, Allowed::All).await.unwrap();

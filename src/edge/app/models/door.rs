@@ -1,7 +1,7 @@
-//! The door for an operator on this gateway: a socket that only whom the models belong to can open, so that a way back
-//! needs neither a network nor a token.
+//! Unix socket through which a local operator rolls back a model. Only the owner of the model files can open it, so a
+//! rollback needs neither a network nor a token.
 //!
-//! One line in, `rollback NAME`, one line of JSON out: `{"version":6}` or `{"error":"…"}`.
+//! The request is one line, `rollback NAME`. The response is one line of JSON: `{"version":6}` or `{"error":"…"}`.
 
 use std::fs::{self, Permissions};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -20,22 +20,23 @@ use super::Order;
 use crate::models::store::DIR;
 use tidegate_fleet::manifest::{NAME_BYTES_MAX, Name};
 
-/// The socket, beside the models; no model has such a name.
+/// File name of the socket. It is in the models directory, under a name that no model can have.
 const DOOR: &str = "door.sock";
 
-/// Longest line that is read.
+/// Maximum length of a request line, in bytes.
 const LINE_BYTES_MAX: u64 = NAME_BYTES_MAX as u64 + 32;
 
-/// Time for whoever knocks to say what for.
+/// Time limit for a client to send its request.
 const LINE_MAX: Duration = Duration::from_secs(5);
 
-/// Time for the answer: the version before may have to be read whole first, a gigabyte from a slow card.
+/// Time limit for the response. The previous version may have to be read in full first, possibly a gigabyte from a slow
+/// SD card.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
 
-/// Only for the user that the gateway runs as.
+/// Socket permissions: only the user that the gateway runs as may connect.
 const MODE: u32 = 0o600;
 
-/// Opens the door below `data_dir`, whose models this process holds.
+/// Binds the socket, replacing a stale one. This process must hold the model store in `data_dir`.
 pub(super) fn open(data_dir: &Path) -> io::Result<UnixListener> {
     let path = path(data_dir);
     match fs::remove_file(&path) {
@@ -47,15 +48,15 @@ pub(super) fn open(data_dir: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Lets one after the other in.
+/// Accepts connections and serves them one at a time.
 pub(super) async fn keep(door: UnixListener, orders: mpsc::Sender<Order>) {
     loop {
         let Ok((stream, _)) = door.accept().await else {
-            tokio::time::sleep(LINE_MAX).await; // no descriptor is free
+            tokio::time::sleep(LINE_MAX).await; // out of file descriptors
             continue;
         };
         if let Err(reason) = serve(stream, &orders).await {
-            tracing::debug!(%reason, "who asked for models is gone");
+            tracing::debug!(%reason, "a client of the model control socket disconnected or timed out");
         }
     }
 }
@@ -65,7 +66,7 @@ async fn serve(stream: UnixStream, orders: &mpsc::Sender<Order>) -> io::Result<(
     let mut line = String::new();
     timeout(LINE_MAX, tokio::io::BufReader::new(read.take(LINE_BYTES_MAX)).read_line(&mut line)).await??;
     let answer = match line.trim_end().strip_prefix("rollback ").and_then(Name::parse) {
-        None => Err("write: rollback NAME".to_owned()),
+        None => Err("invalid request; send `rollback NAME`".to_owned()),
         Some(name) => {
             let (answer, answered) = oneshot::channel();
             let stopping = || Err("the gateway is stopping".to_owned());
@@ -79,7 +80,7 @@ async fn serve(stream: UnixStream, orders: &mpsc::Sender<Order>) -> io::Result<(
     write.write_all(format!("{answer}\n").as_bytes()).await
 }
 
-/// Asks the gateway that holds the models below `data_dir` to go back; which version is in use now. Blocks.
+/// Asks the gateway running on `data_dir` to roll back a model, and returns the version that is now active. Blocks.
 pub fn ask(data_dir: &Path, name: &Name) -> Result<u64, String> {
     let path = path(data_dir);
     let asked = || {
@@ -91,12 +92,12 @@ pub fn ask(data_dir: &Path, name: &Name) -> Result<u64, String> {
         BufReader::new(stream.take(64 << 10)).read_line(&mut line)?;
         Ok::<_, io::Error>(line)
     };
-    let line = asked().map_err(|e| format!("the running gateway cannot be asked at {}: {e}", path.display()))?;
+    let line = asked().map_err(|e| format!("cannot reach the running gateway at {}: {e}", path.display()))?;
     let answer: Value =
-        serde_json::from_str(&line).map_err(|_| "the gateway has ended before it answered".to_owned())?;
+        serde_json::from_str(&line).map_err(|_| "the gateway closed the connection before responding".to_owned())?;
     match (answer["version"].as_u64(), answer["error"].as_str()) {
         (Some(version), _) => Ok(version),
-        (None, error) => Err(error.unwrap_or("the gateway's answer has no version").to_owned()),
+        (None, error) => Err(error.unwrap_or("the gateway's response contains no version").to_owned()),
     }
 }
 

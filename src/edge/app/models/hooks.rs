@@ -1,5 +1,5 @@
-//! Who on this gateway hears of a model's version, and says whether it is well: a program, a URL, a check; all within the
-//! operator's time.
+//! Notifies local programs of a model version change (by command, HTTP or MQTT) and runs the model's health check, all
+//! within `model.health_timeout`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,19 +11,18 @@ use crate::downlink::commands::{Publisher, Retained};
 use crate::downlink::keeper::health;
 use tidegate_config::edge::Model;
 
-/// How often a check that fails is made again: a program that loads a model needs a moment.
+/// Interval for retrying a failed health check. A program needs some time to load a model.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The configuration's key in messages.
+/// Name of the timeout's configuration key, for error messages.
 const KEY: &str = "model.health_timeout";
 
-/// What is in use now.
+/// A change of a model's active version, as passed to hooks.
 pub struct Switched {
-    /// The model.
     pub name: String,
-    /// Its version and file; `None`: none.
+    /// The active version and the path of its file. `None` if no version is active.
     pub version: Option<(u64, PathBuf)>,
-    /// The version that a rollback leads to.
+    /// The version that a rollback would activate.
     pub previous: Option<u64>,
 }
 
@@ -44,7 +43,7 @@ impl Switched {
     }
 }
 
-/// What is retained on a model's topic.
+/// Builds the retained MQTT message that announces the active version.
 pub fn retained(topic: &str, switched: &Switched) -> Retained {
     Retained {
         topic: topic.to_owned(),
@@ -55,7 +54,7 @@ pub fn retained(topic: &str, switched: &Switched) -> Retained {
     }
 }
 
-/// Tells program, URL and topic.
+/// Runs the model's hook command, posts to its URL and publishes to its topic, in that order.
 pub async fn tell(model: &Model, switched: &Switched, publisher: &dyn Publisher) -> Result<(), String> {
     let until = Instant::now() + model.health_timeout;
     health::run_with(&model.hook, &switched.variables(), model.health_timeout, KEY).await?;
@@ -66,11 +65,11 @@ pub async fn tell(model: &Model, switched: &Switched, publisher: &dyn Publisher)
     }
     let Some(topic) = &model.topic else { return Ok(()) };
     let published = timeout_at(until, publisher.publish(retained(topic, switched))).await;
-    let published = published.unwrap_or_else(|_| Err(format!("not on disk within {KEY}")));
-    published.map_err(|why| format!("publishing on {topic}: {why}"))
+    let published = published.unwrap_or_else(|_| Err(format!("the message was not stored within {KEY}")));
+    published.map_err(|why| format!("cannot publish to {topic}: {why}"))
 }
 
-/// Waits until the check says that it is well, within what is left of the time.
+/// Repeats the health command until it succeeds or `model.health_timeout` has passed since `begun`.
 pub async fn check(model: &Model, switched: &Switched, begun: Instant) -> Result<(), String> {
     let until = begun + model.health_timeout;
     loop {
@@ -86,7 +85,7 @@ pub async fn check(model: &Model, switched: &Switched, begun: Instant) -> Result
 fn post(url: &str, body: &str, time: Duration) -> Result<(), String> {
     let agent = ureq::Agent::config_builder()
         .http_status_as_error(false)
-        // It is told to whom the operator names, on this machine, and to nobody else.
+        // Contact only the local URL that the operator configured: no redirects, no proxy.
         .max_redirects(0)
         .proxy(None)
         .timeout_global(Some(time))
@@ -96,8 +95,8 @@ fn post(url: &str, body: &str, time: Duration) -> Result<(), String> {
     let answer = agent.post(url).header("content-type", "application/json").send(body);
     match answer {
         Ok(answer) if answer.status().is_success() => Ok(()),
-        Ok(answer) => Err(format!("{url} answered {}", answer.status())),
-        Err(e) => Err(format!("{url}: {e}")),
+        Ok(answer) => Err(format!("hook {url} responded with status {}", answer.status())),
+        Err(e) => Err(format!("cannot call hook {url}: {e}")),
     }
 }
 
@@ -116,7 +115,7 @@ mod tests {
         Switched { name: "anomaly".to_owned(), version: Some((7, PathBuf::from("/m/7/model"))), previous: Some(6) }
     }
 
-    /// A broker that takes nothing.
+    /// A broker that rejects every publish.
     struct Nobody;
 
     impl Publisher for Nobody {
@@ -143,10 +142,10 @@ mod tests {
     async fn what_cannot_be_published_is_a_failure() {
         let model = Model { topic: Some("models/anomaly".to_owned()), ..Model::default() };
         let failed = tell(&model, &switched(), &Nobody).await;
-        assert_eq!(failed, Err("publishing on models/anomaly: the journal is full".to_owned()));
+        assert_eq!(failed, Err("cannot publish to models/anomaly: the journal is full".to_owned()));
     }
 
-    /// Answers one request with `status`; what it was.
+    /// Starts a server that responds to one request with `status`. Its thread returns the request.
     fn server(status: &'static str) -> (String, std::thread::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/model", listener.local_addr().unwrap());
@@ -190,6 +189,6 @@ mod tests {
         let health = ["/bin/sh", "-c", "echo no >&2; exit 3"].map(str::to_owned).to_vec();
         let model = Model { health, health_timeout: Duration::from_millis(100), ..Model::default() };
         let failed = check(&model, &switched(), Instant::now()).await.unwrap_err();
-        assert!(failed.contains("exit status: 3: no") || failed.contains("not ended within"), "{failed}");
+        assert!(failed.contains("exit status: 3: no") || failed.contains("did not exit within"), "{failed}");
     }
 }

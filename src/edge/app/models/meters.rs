@@ -1,4 +1,4 @@
-//! What is counted about models.
+//! Prometheus metrics for assigned models.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -9,35 +9,32 @@ use crate::models::desired::Told;
 use tidegate_common::observe::metrics::family;
 use tidegate_fleet::report::{ModelOutcome, ModelPresent};
 
-/// Label of a decision.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Outcome {
     outcome: &'static str,
 }
 
-/// Label of a model.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Model {
     model: String,
 }
 
 tidegate_common::metrics! {
-    /// Metrics of assigned models. Clones share their values.
+    /// Metrics for assigned models. Clones share their values.
     pub struct Meters {
-        outcomes: Family<Outcome, Counter> = "model_outcomes", "What became of assigned models",
+        outcomes: Family<Outcome, Counter> = "model_outcomes", "Finished model assignments, by outcome",
             family(ModelOutcome::ALL.map(|outcome| Outcome { outcome: outcome.text() }));
-        versions: Family<Model, Gauge> = "model_version", "Version of a model in use; 0: none";
-        lacking: Gauge = "model_lacking_bytes", "Bytes of the model being fetched that are not here yet";
+        versions: Family<Model, Gauge> = "model_version", "Active version of each model, or 0 if none is active";
+        lacking: Gauge = "model_fetch_remaining_bytes", "Bytes left to download for the model being fetched";
     }
 }
 
 impl Meters {
-    /// Counts a decision.
     pub fn told(&self, told: &Told) {
         self.outcomes.get_or_create(&Outcome { outcome: told.outcome.text() }).inc();
     }
 
-    /// What there is; names are those of directories, which are bounded.
+    /// Updates the gauges. Label cardinality is bounded, because model names come from a limited number of directories.
     pub fn present(&self, present: &[ModelPresent]) {
         for model in present {
             let version = i64::try_from(model.version.unwrap_or(0)).unwrap_or(i64::MAX);

@@ -1,4 +1,4 @@
-//! What a start takes up: what was assigned, what is in use, and the proof of it.
+//! Startup of the model agent: loads the stored assignments and verifies the models in use.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tidegate_config::edge::Model;
 use tidegate_fleet::artefact::Trust;
 use tidegate_fleet::manifest::Name;
 
-/// What the store has proven, for those that score events.
+/// Lets inference check whether the model store has verified a version.
 pub(super) struct Known(pub(super) store::Proofs);
 
 impl inference::Proofs for Known {
@@ -27,12 +27,13 @@ impl inference::Proofs for Known {
     }
 
     fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<(), String> {
-        let name = Name::parse(model).ok_or("its name is none of a model")?;
+        let name = Name::parse(model).ok_or("invalid model name")?;
         self.0.check(&(name, version), bytes).map_err(|e| e.to_string())
     }
 }
 
-/// What `start` gives: now if it can, else as soon as it can, for nobody comes to start the gateway anew. Blocks on the disk.
+/// Calls `start`, and keeps retrying in the background if it fails, because nobody is on site to restart the gateway.
+/// Blocks on disk I/O.
 pub fn when_possible(
     tasks: &Tasks,
     start: impl Fn() -> Result<Option<Models>, StoreError> + Send + Sync + 'static,
@@ -41,11 +42,12 @@ pub fn when_possible(
     match start() {
         Ok(models) => drop(started.send(models)),
         Err(error) => {
-            tracing::error!(%error, "models are not looked after until that is mended, and it is tried again; those in use stay");
+            tracing::error!(%error, "cannot open the model store; active models stay unchanged, and assignments wait until a retry \
+                 succeeds");
             let stopping = tasks.stopping().clone();
-            tasks.spawn_contained("start of models", async move {
+            tasks.spawn_contained("model store retry", async move {
                 if let Some(models) = stopping.run_until_cancelled(again(Arc::new(start))).await {
-                    tracing::info!("models are looked after now");
+                    tracing::info!("opened the model store after retrying");
                     drop(started.send(models));
                 }
             });
@@ -54,7 +56,7 @@ pub fn when_possible(
     coming
 }
 
-/// Tries `start` until it works.
+/// Retries `start` with backoff until it succeeds.
 async fn again(start: Arc<impl Fn() -> Result<Option<Models>, StoreError> + Send + Sync + 'static>) -> Option<Models> {
     let mut backoff = Backoff::default();
     loop {
@@ -63,13 +65,13 @@ async fn again(start: Arc<impl Fn() -> Result<Option<Models>, StoreError> + Send
         let tried = tokio::task::spawn_blocking(move || start().map_err(|e| e.to_string())).await;
         match tried.unwrap_or_else(|e| Err(e.to_string())) {
             Ok(models) => return models,
-            Err(reason) => tracing::debug!(reason, "models still cannot be looked after"),
+            Err(reason) => tracing::debug!(reason, "the model store is still unusable"),
         }
     }
 }
 
-/// Proves what is in use, so that it can score events, and changes nothing: for a start without what was pushed. Blocks on the
-/// disk.
+/// Verifies the models in use so that they can score events, without changing anything. Used with `--ignore-pushed`.
+/// Blocks on disk I/O.
 pub fn only_prove(
     tasks: &Tasks,
     config: &EdgeConfig,
@@ -90,28 +92,28 @@ pub fn only_prove(
         }
         Ok::<(), StoreError>(())
     });
-    tasks.spawn_contained("proof of models", async move {
+    tasks.spawn_contained("model verification", async move {
         if let Ok(Err(error)) = proven.await {
-            tracing::error!(%error, "the models on this disk cannot be looked at");
+            tracing::error!(%error, "cannot list the models on disk");
         }
     });
     Ok(())
 }
 
-/// What is in use is on its topic before anybody can subscribe.
+/// Retains each model's active version on its MQTT topic, before any client can subscribe.
 pub(super) fn retain(store: &Store<Files>, models: &[Model], publisher: &dyn Publisher) {
     for model in models {
         let (Some(topic), Some(name)) = (&model.topic, Name::parse(&model.name)) else { continue };
         let current = store.shelf(&name).ok().and_then(|shelf| shelf.active().current);
         let retained = hooks::retained(topic, &work::switched(store, &name, current));
         if let Err(reason) = publisher.retain(retained) {
-            tracing::error!(model = model.name, topic, reason, "the version in use cannot be retained");
+            tracing::error!(model = model.name, topic, reason, "cannot publish the active model version as a retained message");
         }
     }
 }
 
-/// What was assigned before. This start is counted in it, on disk, before any model is run: one of them may have ended the
-/// process.
+/// Loads the stored assignments and counts this start on disk. This happens before any model runs, because a model may
+/// have crashed the process.
 pub(super) fn take_up(record: &Path, store: &Store<Files>) -> Desired {
     let before = read(record);
     let mut desired = before.clone();
@@ -119,24 +121,24 @@ pub(super) fn take_up(record: &Path, store: &Store<Files>) -> Desired {
     if desired != before
         && let Err(reason) = files::replace(record, &desired.encode())
     {
-        tracing::error!(%reason, path = %record.display(), "a start with a model on trial cannot be counted");
+        tracing::error!(%reason, path = %record.display(), "cannot record this restart for the model on trial");
     }
     desired
 }
 
-/// Nothing, if it cannot be read.
+/// Reads the assignments file. Returns an empty state if the file is missing or unreadable.
 fn read(record: &Path) -> Desired {
     let found = disk::if_there(disk::read(&Files, record, RECORD_BYTES_MAX));
     let damaged = |reason: String| {
         let path = record.display();
-        tracing::error!(%path, reason, "what was assigned of models is forgotten; those in use stay; assign them again");
+        tracing::error!(%path, reason, "cannot read the stored model assignments, so active models stay unchanged; assign the models again");
         Desired::default()
     };
     match found {
         Ok(None) => Desired::default(),
         Ok(Some(bytes)) => {
             let read = bytes.as_deref().and_then(Desired::decode);
-            read.unwrap_or_else(|| damaged("it is not what was written".to_owned()))
+            read.unwrap_or_else(|| damaged("the file is damaged".to_owned()))
         }
         Err(e) => damaged(e.to_string()),
     }

@@ -1,5 +1,5 @@
-//! Steps of the loop with a model that scores events: whatever is wrong with it, the version before is in use again, and the
-//! reason is the model's.
+//! Tests the model update loop with a model that scores events. Any fault in a new version restores the previous one
+//! and is reported as the model's fault.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,11 +26,11 @@ use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest, Signed};
 use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX};
 
-/// How long the good version takes, and what ten times slower is too long.
+/// Delay of the slow model version, well above `LATENCY_MAX`.
 const SLOW: Duration = Duration::from_millis(300);
 const LATENCY_MAX: Duration = Duration::from_millis(100);
 
-/// A model that does what its file says.
+/// A fake model whose behavior is set by its file contents.
 struct Says(Vec<u8>);
 
 impl Engine for Says {
@@ -52,7 +52,7 @@ fn open(bytes: &[u8], _: &Shape) -> Result<Box<dyn Engine>, String> {
     if bytes == b"broken" { Err("it is no model".to_owned()) } else { Ok(Box::new(Says(bytes.to_vec()))) }
 }
 
-/// Nobody follows.
+/// A publisher that discards every message.
 pub(in crate::app) struct Nobody;
 
 impl Publisher for Nobody {
@@ -87,12 +87,12 @@ pub(in crate::app) fn config(dir: &Path) -> EdgeConfig {
     };
     let mut config = EdgeConfig { inferences: vec![scoring], ..EdgeConfig::default() };
     config.node.data_dir = dir.to_owned();
-    config.downlink.artefact_keys = vec![key().public().to_string()];
+    config.downlink.artifact_keys = vec![key().public().to_string()];
     config.downlink.controller_keys = vec![SecretKey::from_seed(&[2; 32]).unwrap().public().to_string()];
     config
 }
 
-/// Puts a version on the disk, as a fetch does.
+/// Stores a model version on disk, as a download does.
 fn put(store: &mut Store<Files>, trust: &Trust, version: u64, file: &[u8]) {
     let (size, blake3) = (file.len() as u64, Hash::of(file));
     let format = Format::Onnx;
@@ -109,7 +109,8 @@ fn put(store: &mut Store<Files>, trust: &Trust, version: u64, file: &[u8]) {
     store.finish(assembling).unwrap();
 }
 
-/// What becomes of version 2, whose file is `file`, after version 1, while events come; the version in use after that.
+/// Switches from version 1 to version 2 (`file`) while events arrive. Returns the result and the version that is active
+/// afterward.
 async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
@@ -173,13 +174,13 @@ async fn a_model_that_scores_nan_is_slow_crashes_or_is_none_is_taken_back_with_i
     }
 }
 
-/// How often a model was loaded with which the process ends.
+/// Number of times the model that crashes the process was loaded.
 static ENDED: AtomicU32 = AtomicU32::new(0);
 
-/// Whether it was loaded by a start that should know better.
+/// Set if the last start loaded the crashing model again, which it must not do.
 static LOADED_AGAIN: AtomicBool = AtomicBool::new(false);
 
-/// Nobody hears of a process that has ended.
+/// Simulates a crash during loading by never returning.
 fn open_and_end(bytes: &[u8], shape: &Shape) -> Result<Box<dyn Engine>, String> {
     if bytes == b"ends it" {
         ENDED.fetch_add(1, Ordering::SeqCst);
@@ -195,7 +196,7 @@ fn open_and_tell(bytes: &[u8], shape: &Shape) -> Result<Box<dyn Engine>, String>
     open(bytes, shape)
 }
 
-/// A process from its start to its end: with version 2, or once that is taken back.
+/// Simulates one process run, which ends when version 2 crashes it or is reverted.
 async fn process(config: &EdgeConfig, trust: &Arc<Trust>, is_last: bool) {
     let (tasks, ended) = (Tasks::new(), ENDED.load(Ordering::SeqCst));
     let inference = Inference::with(if is_last { open_and_tell } else { open_and_end }, config, &Metrics::default());

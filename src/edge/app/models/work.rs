@@ -1,4 +1,4 @@
-//! What one step does: fetch, put to use, take back. Each can be done again after a kill in the middle of it.
+//! The steps of a model assignment: fetch, activate and revert. Each step can safely be repeated after a crash.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,51 +19,46 @@ use tidegate_fleet::artefact::{Mode, Trust};
 use tidegate_fleet::manifest::{Format, Name};
 use tidegate_fleet::report::ModelPresent;
 
-/// How long a version that scores events here is watched before it counts as well, unless enough events have come by then.
+/// How long a new version must score events before it counts as healthy, unless enough events arrive sooner.
 const WATCHED: Duration = Duration::from_secs(5);
 
-/// What a step needs.
+/// Shared resources for running the steps of a model assignment.
 #[derive(Clone)]
 pub struct Hands {
-    /// The disk.
     pub store: Shared,
-    /// Who hears of which model.
+    /// Hook and health check settings for each model.
     pub hooks: Vec<Model>,
-    /// How fast models are fetched.
+    /// Bandwidth limit for model downloads.
     pub allowance: Allowance,
-    /// How far the fetching is.
     pub progress: watch::Sender<Progress>,
-    /// Whether others wait for what is being fetched.
+    /// Whether other versions are waiting for the current download to finish.
     pub others: watch::Sender<bool>,
-    /// Who is believed now.
+    /// The currently trusted signing keys.
     pub trust: watch::Receiver<Arc<Trust>>,
-    /// The models that score events.
     pub inference: Inference,
-    /// This gateway's own broker.
+    /// Publishes to the gateway's embedded MQTT broker.
     pub publisher: Arc<dyn Publisher>,
 }
 
-/// What became of a step.
 pub enum Ended {
-    /// It is here.
     Fetched,
-    /// It is as assigned.
+    /// The model is in the assigned state.
     Done,
-    /// It is in use and not well.
+    /// The version failed to activate or is unhealthy, and must be reverted.
     Failing {
-        /// A code for machines.
+        /// Machine-readable reason code.
         reason: &'static str,
-        /// For people.
+        /// Human-readable explanation.
         detail: String,
     },
-    /// The one before is in use again.
+    /// The previous version is active again.
     Reverted,
-    /// It is as before.
+    /// The step failed without changing anything.
     Not(Failed),
 }
 
 impl Hands {
-    /// Does what `wanted` is at. Dropped half-way it is done again.
+    /// Runs the current step of `wanted`. If the future is dropped halfway, the step is repeated later.
     pub async fn perform(
         self,
         wanted: Wanted,
@@ -76,7 +71,7 @@ impl Hands {
             (Step::Reverting { .. }, _) => self.take_back(&wanted).await,
             (Step::Fetch, Mode::Off) => self.switch_off(&wanted, shadowed).await,
             (Step::Fetch, mode) => self.fetch(&wanted, link, keep, mode).await,
-            // Nothing is to be done then, and nobody asks.
+            // These steps need no work, and the scheduler never selects them.
             (Step::Done | Step::Over, _) => Ok(Ended::Done),
         };
         ended.unwrap_or_else(Ended::Not)
@@ -106,7 +101,7 @@ impl Hands {
             return Ok(Ended::Fetched);
         }
         self.store.with(move |store| store.set_shadow(&proven.name().clone(), Some(&proven))).await?;
-        // If it ends the process, then before it counts as done.
+        // Run the shadow version now, so that a crash happens before the step is recorded as done.
         self.inference.try_shadow(wanted.assigned.name.as_str(), wanted.assigned.version, WATCHED).await;
         Ok(Ended::Done)
     }
@@ -127,13 +122,13 @@ impl Hands {
         });
         let switched = match activated.await {
             Ok(switched) => switched,
-            // It was proven, and then the disk lost it.
+            // The version was verified earlier, but is now missing or damaged on disk.
             Err(Failed::Refused { reason, detail }) => return Ok(Ended::Failing { reason, detail }),
             Err(Failed::Pack { detail, .. } | Failed::Later { detail } | Failed::GaveWay { detail }) => {
                 return Ok(Ended::Failing { reason: "not-activated", detail });
             }
         };
-        // Before others hear of it.
+        // Check the version before the hooks announce it.
         if let Err(detail) = self.inference.check(&switched.name, version, WATCHED).await {
             return Ok(Ended::Failing { reason: "unhealthy", detail });
         }
@@ -148,7 +143,7 @@ impl Hands {
         }
     }
 
-    /// Goes back to the version before, or to none.
+    /// Reverts to the previous version, or deactivates the model if there is none.
     async fn take_back(&self, wanted: &Wanted) -> Result<Ended, Failed> {
         let (name, version) = (wanted.assigned.name.clone(), wanted.assigned.version);
         if wanted.assigned.mode == Mode::Shadow {
@@ -182,7 +177,7 @@ impl Hands {
 
     async fn tell_of(&self, wanted: &Wanted, switched: &Switched) {
         if wanted.is_stuck() {
-            tracing::error!(model = switched.name, "its users are not told of it: the process has ended each time");
+            tracing::error!(model = switched.name, "skipping the model's hooks, because the process exited during every earlier attempt");
             return;
         }
         self.tell(switched).await;
@@ -192,17 +187,17 @@ impl Hands {
         self.hooks.iter().find(|model| model.name == switched.name)
     }
 
-    /// What follows is decided: whoever does not hear of it is only named.
+    /// Runs the hooks for a change that is already final. A failure is only logged.
     pub async fn tell(&self, switched: &Switched) {
         let Some(model) = self.hooks_of(switched) else { return };
         if let Err(detail) = hooks::tell(model, switched, self.publisher.as_ref()).await {
             let version = switched.version.as_ref().map(|(version, _)| *version);
-            tracing::error!(model = switched.name, version, detail, "who uses the model could not be told of it");
+            tracing::error!(model = switched.name, version, detail, "a model hook failed, so programs may not know about the version change");
         }
     }
 
-    /// Reads all of what is in use, after a start; what is damaged is out of use then. First those that score events: they
-    /// are waited for.
+    /// Verifies all versions in use after a start, and deactivates and returns the damaged ones. Models used for
+    /// inference go first, because events wait for them.
     pub async fn prove(self, mut present: Vec<ModelPresent>) -> Vec<(Name, u64)> {
         present.sort_by_key(|model| !self.inference.uses(model.name.as_str()));
         let mut damaged = Vec::new();
@@ -214,7 +209,8 @@ impl Hands {
                     damaged.push((name.clone(), version));
                 }
             }
-            // So that a way back need not wait for it; one that is damaged is found out then.
+            // Verify the previous version too, so that a rollback need not wait for it. If it is damaged, the rollback
+            // detects that.
             if let Some(previous) = model.previous {
                 let (name, trust) = (name.clone(), Arc::clone(&self.trust.borrow()));
                 let _ = self.store.with(move |store| store.verify(&name, previous, &trust)).await;
@@ -223,7 +219,7 @@ impl Hands {
         damaged
     }
 
-    /// Whether the version is damaged, and out of use.
+    /// Verifies one version. Returns `true` if it was damaged and has been deactivated.
     async fn prove_one(&self, name: &Name, version: u64, role: Role) -> bool {
         let (of, trust) = (name.clone(), Arc::clone(&self.trust.borrow()));
         let proven = self.store.with(move |store| {
@@ -237,32 +233,31 @@ impl Hands {
                     true
                 }
                 Err(e) => {
-                    tracing::warn!("{e}; it stays in use");
+                    tracing::warn!("{e}; the model version stays in use");
                     false
                 }
                 Ok(_) => false,
             })
         });
         proven.await.unwrap_or_else(|reason| {
-            tracing::error!(%name, version, ?reason, "a damaged model cannot be put out of use");
+            tracing::error!(%name, version, ?reason, "cannot deactivate a damaged model version");
             false
         })
     }
 }
 
-/// What a version is used for.
 #[derive(Clone, Copy)]
 enum Role {
     Active,
     Shadow,
 }
 
-/// Back to the version before; if that is none, or not what it was, to none.
+/// Rolls back to the previous version, or deactivates the model if that version is missing or damaged.
 fn go_back(store: &mut Store<Files>, name: &Name, trust: &Trust) -> Result<(), StoreError> {
     match store.rollback(name, trust) {
         Err(StoreError::Io { path, source }) => Err(StoreError::Io { path, source }),
         Err(e) => {
-            tracing::warn!("{e}; no version of {name} is in use");
+            tracing::warn!("{e}; model {name} now has no active version");
             store.deactivate(name)
         }
         Ok(_) => Ok(()),

@@ -1,4 +1,4 @@
-//! What a device answers, and the event that goes upstream for it. [pure]
+//! Parses a device's response to a command, and builds the result event for the cloud. [pure]
 
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -9,10 +9,10 @@ use super::command::{Outcome, Status};
 use super::core::Subject;
 use tidegate_common::event::{Event, Timestamp};
 
-/// Type of the event that tells how a command ended.
+/// CloudEvents type of the event that reports a command's result.
 pub const EVENT_TYPE: &str = "tidegate.command.result";
 
-/// Longest answer.
+/// Maximum size of a device's response, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Deserialize)]
@@ -23,33 +23,33 @@ struct Document<'a> {
     detail: Option<&'a RawValue>,
 }
 
-/// Reads an answer: nothing at all is "done". The error is a sentence for the device's programmer.
+/// Parses a device's response. An empty payload means "done". The error text is meant for the device's developer.
 pub fn parse(payload: &[u8]) -> Result<Outcome, String> {
     if payload.len() > ANSWER_BYTES_MAX {
-        return Err(format!("the answer has {} bytes; at most {ANSWER_BYTES_MAX} are taken", payload.len()));
+        return Err(format!("the result has {} bytes, the limit is {ANSWER_BYTES_MAX}", payload.len()));
     }
     if payload.iter().all(u8::is_ascii_whitespace) {
         return Ok(Outcome::plain(Status::Done));
     }
     let document: Document<'_> = serde_json::from_slice(payload).map_err(|e| {
         format!(
-            "the answer is not {{\"status\":\"done\"|\"failed\"|\"rejected\",\"detail\":…}}, nor empty for done: {e}"
+            "the result must be {{\"status\":\"done\"|\"failed\"|\"rejected\",\"detail\":…}}, or empty for done: {e}"
         )
     })?;
     let status = match document.status.as_deref() {
         None => Status::Done,
         Some(text) => Status::of_device(text)
-            .ok_or_else(|| format!("status {text:?} is not known; there are \"done\", \"failed\" and \"rejected\""))?,
+            .ok_or_else(|| format!("unknown status {text:?}; use \"done\", \"failed\" or \"rejected\""))?,
     };
-    // Kept byte by byte, but not deeper than whoever parses it later can bear.
+    // The detail is stored verbatim, but must not be nested too deeply for later JSON parsers.
     if let Some(Err(e)) = document.detail.map(|raw| serde_json::from_str::<serde_json::Value>(raw.get())) {
-        return Err(format!("detail: {e}"));
+        return Err(format!("invalid detail: {e}"));
     }
     let detail = document.detail.map_or(Bytes::new(), |raw| Bytes::copy_from_slice(raw.get().as_bytes()));
     Ok(Outcome { status, detail })
 }
 
-/// The event for the end of a command. Its id is the same whenever this end is told again.
+/// Builds the result event of a command. The event ID is deterministic, so a repeated result can be deduplicated.
 pub fn event(node: &str, subject: &Subject, outcome: &Outcome, time: Timestamp) -> Event {
     let status = outcome.status.text();
     let mut data = format!("{{\"status\":\"{status}\"").into_bytes();
@@ -67,7 +67,7 @@ pub fn event(node: &str, subject: &Subject, outcome: &Outcome, time: Timestamp) 
         ty: EVENT_TYPE.to_owned(),
         subject: Some(subject.device.to_string()),
         time,
-        time_is_ours: true, // of each attempt to tell it
+        time_is_ours: true, // differs for each attempt to report the result
         datacontenttype: Some("application/json".to_owned()),
         dataschema: None,
         extensions: vec![

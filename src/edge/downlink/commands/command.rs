@@ -1,4 +1,4 @@
-//! Commands, their results and a device's configuration, and what their names may be. [pure]
+//! Data types for device commands, their results and device configurations. [pure]
 
 use std::sync::Arc;
 
@@ -9,71 +9,65 @@ pub use tidegate_fleet::names::{
     check_name,
 };
 
-/// A point on the time line of this gateway's commands, in milliseconds; it never goes back, also across restarts
-/// (`journal::line`). Near the wall clock, and not it.
+/// A time on the commands' timeline, in milliseconds. It stays close to the wall clock but never goes back, even across
+/// restarts (see `journal::running_timeline`).
 pub type Millis = u64;
 
-/// What a command, a result or a configuration takes in memory beside its bytes, counted into `commands.max_bytes`: so that
-/// this bounds their number too.
+/// Fixed memory overhead charged to `commands.max_bytes` for each command, result or configuration, so that the limit
+/// also bounds their number.
 pub const OVERHEAD_BYTES: u64 = 256;
 
-/// A result's detail is kept with the closed command up to this size; upstream it goes whole.
+/// Maximum size of a result's detail that is kept with the finished command. The result event always contains the full
+/// detail.
 pub const DETAIL_KEPT_BYTES_MAX: usize = 4 << 10;
 
-/// A command that waits for its device's answer.
+/// A command that the device has not answered yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// Whom it is for.
     pub device: Arc<str>,
-    /// Unique for the device.
+    /// Command ID, unique per device.
     pub id: Arc<str>,
-    /// Its place in the order in which commands were added.
+    /// Sequence number, increasing in the order in which commands were added.
     pub seq: u64,
-    /// What to do.
     pub name: String,
-    /// Of the payload.
     pub content_type: Option<String>,
-    /// Parameters.
     pub payload: Bytes,
-    /// When it was added.
     pub created: Millis,
-    /// When it is given up.
+    /// Time at which the command expires if the device has not answered.
     pub expires: Millis,
 }
 
 impl Command {
-    /// What it counts into `commands.max_bytes`.
+    /// Returns the bytes charged to `commands.max_bytes`.
     pub fn cost(&self) -> u64 {
         let text = self.content_type.as_ref().map_or(0, String::len);
         cost(&[self.device.len(), self.id.len(), self.name.len(), text, self.payload.len()])
     }
 
-    /// Tells two commands of the same id apart.
+    /// Returns a hash of the content, which distinguishes two commands with the same ID.
     pub fn digest(&self) -> Digest {
         Digest::of(&[self.name.as_bytes(), self.content_type.as_deref().unwrap_or_default().as_bytes(), &self.payload])
     }
 }
 
-/// How a command ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Status {
-    /// The device did it.
+    /// The device executed the command.
     Done,
-    /// The device tried.
+    /// The device tried to execute the command and failed.
     Failed,
-    /// The device will not.
+    /// The device declined to execute the command.
     Rejected,
-    /// No answer came in time.
+    /// The device did not answer before the command expired.
     Expired,
-    /// An operator took it back.
+    /// An operator canceled the command.
     Cancelled,
 }
 
 impl Status {
-    /// All of them.
     pub const ALL: [Self; 5] = [Self::Done, Self::Failed, Self::Rejected, Self::Expired, Self::Cancelled];
 
-    /// As written in JSON and metrics.
+    /// Returns the name used in JSON and in metric labels.
     pub const fn text(self) -> &'static str {
         match self {
             Self::Done => "done",
@@ -84,33 +78,31 @@ impl Status {
         }
     }
 
-    /// What a device may answer.
+    /// Parses a status that a device may report: `done`, `failed` or `rejected`.
     pub fn of_device(text: &str) -> Option<Self> {
         [Self::Done, Self::Failed, Self::Rejected].into_iter().find(|s| s.text() == text)
     }
 
-    /// The device said so, not the gateway in its place.
+    /// Returns whether this status came from the device rather than from the gateway.
     pub const fn is_answer(self) -> bool {
         matches!(self, Self::Done | Self::Failed | Self::Rejected)
     }
 }
 
-/// A command's end.
+/// The final status of a command, with the device's optional detail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// How.
     pub status: Status,
-    /// What the device says of it: JSON, or nothing.
+    /// JSON supplied by the device. May be empty.
     pub detail: Bytes,
 }
 
 impl Outcome {
-    /// Without detail.
     pub fn plain(status: Status) -> Self {
         Self { status, detail: Bytes::new() }
     }
 
-    /// With the detail only if it is small enough to be kept.
+    /// Returns a copy for the journal, without the detail if it exceeds [`DETAIL_KEPT_BYTES_MAX`].
     #[must_use]
     pub fn kept(&self) -> Self {
         let small = self.detail.len() <= DETAIL_KEPT_BYTES_MAX;
@@ -118,60 +110,49 @@ impl Outcome {
     }
 }
 
-/// A command that is over, remembered for a while: for repetitions, and for who asks.
+/// A finished command, remembered for a while to detect duplicates and answer status queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Closed {
-    /// Whom it was for.
     pub device: Arc<str>,
-    /// See [`Command::id`].
     pub id: Arc<str>,
-    /// See [`Command::seq`].
     pub seq: u64,
-    /// See [`Command::name`].
     pub name: String,
-    /// Of what it was.
+    /// Hash of the original command's content.
     pub digest: Digest,
-    /// See [`Command::created`].
     pub created: Millis,
-    /// See [`Command::expires`].
     pub expires: Millis,
-    /// How it ended; a large detail is left out.
+    /// The result, without the detail if that was too large to keep.
     pub outcome: Outcome,
-    /// When.
     pub closed: Millis,
-    /// Whether that has gone upstream.
+    /// Whether the result event has been stored in the outbox.
     pub reported: bool,
 }
 
 impl Closed {
-    /// What it counts into `commands.max_bytes`.
+    /// Returns the bytes charged to `commands.max_bytes`.
     pub fn cost(&self) -> u64 {
         cost(&[self.device.len(), self.id.len(), self.name.len(), self.outcome.detail.len()])
     }
 }
 
-/// A device's configuration: the newest that was set.
+/// The most recent configuration that was set for a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Whose.
     pub device: Arc<str>,
-    /// 1, 2, 3 …; begins again when the configuration was removed.
+    /// Version number, starting at 1. It restarts after the configuration is removed.
     pub version: u64,
-    /// Of the payload.
     pub content_type: Option<String>,
-    /// The configuration.
     pub payload: Bytes,
-    /// When it was set.
     pub updated: Millis,
 }
 
 impl Config {
-    /// What it counts into `commands.max_bytes`.
+    /// Returns the bytes charged to `commands.max_bytes`.
     pub fn cost(&self) -> u64 {
         cost(&[self.device.len(), self.content_type.as_ref().map_or(0, String::len), self.payload.len()])
     }
 
-    /// The entity tag (RFC 9110 §8.8.3), without quotes: the same only for the same content.
+    /// Returns the entity tag (RFC 9110 §8.8.3) without quotes. It changes whenever the content changes.
     pub fn tag(&self) -> String {
         let content_type = self.content_type.as_deref().unwrap_or_default().as_bytes();
         format!("{}-{:016x}", self.version, Digest::of(&[content_type, &self.payload]).0 as u64)
@@ -182,13 +163,15 @@ fn cost(parts: &[usize]) -> u64 {
     OVERHEAD_BYTES + parts.iter().map(|p| *p as u64).sum::<u64>()
 }
 
-/// 128 bits of FNV-1a (draft-eastlake-fnv) over parts and their lengths. It goes to disk, so it must stay as it is. Against
-/// accidents only: whoever may send commands has nothing to gain from a collision.
+/// A 128-bit FNV-1a hash (draft-eastlake-fnv) of several byte strings and their lengths.
+///
+/// The hash is stored on disk, so the algorithm must not change. It only guards against accidents: anyone who may send
+/// commands gains nothing from a collision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest(pub u128);
 
 impl Digest {
-    /// Of these parts in this order.
+    /// Hashes `parts` in order.
     pub fn of(parts: &[&[u8]]) -> Self {
         const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
         const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
@@ -208,7 +191,7 @@ mod tests {
 
     #[test]
     fn the_digest_stays_as_it_is_on_disk() {
-        // FNV-1a of the eight zero bytes of an empty part's length, made by a program of its own.
+        // FNV-1a of an empty part's length (eight zero bytes), computed independently.
         let by_hand = (0..8)
             .fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128, |h, _| h.wrapping_mul((1 << 88) + (1 << 8) + 0x3b));
         assert_eq!(Digest::of(&[b""]), Digest(by_hand));

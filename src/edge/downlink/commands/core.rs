@@ -1,12 +1,12 @@
-//! The state machine of all devices' commands and configurations. [pure]
+//! State machine for the commands and configurations of all devices. [pure]
 //!
 //! ```text
-//! add ─► waiting ─┬─ claim ─► (result goes upstream) ─► end(answer) ─► closed, remembered for a while ─► forgotten
+//! add ─► waiting ─┬─ claim ─► (result event stored) ─► end(answer) ─► closed, remembered for a while ─► forgotten
 //!                 └─ tick (expired), cancel ─► closed, unreported ─► reported ─┘
 //! ```
-//! A method takes an input and the time, changes the state at once and says what to write to the journal. Whoever
-//! shows the state or answers waits until the journal has what was written before (the shell does). Written in order, any
-//! beginning of the records gives a state that was.
+//! Each method takes an input and the time, updates the state immediately, and returns the records for the journal. The
+//! caller must wait until all earlier records are durable before it exposes the state or responds. Records are written
+//! in order, so every prefix of the journal restores a state that once existed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,109 +26,102 @@ mod tidy;
 
 pub use tidy::TidyCursor;
 
-/// A command that is over is remembered so long, and until it expires: its sender repeats it within hours if at all, but a
-/// subscription that begins anew, as on another cluster, delivers all of them again.
+/// How long a finished command is remembered, or until its expiry if that is later. Senders retry within hours if at
+/// all, but a new subscription (for example on another cluster) redelivers all commands.
 pub const REMEMBERED_MS: Millis = 24 * 3600 * 1000;
 
-/// Most of them, of all devices; with the bytes of an id and a name, 2 MB.
+/// Maximum number of finished commands remembered across all devices (about 2 MB, including IDs and names).
 pub const REMEMBERED_MAX: usize = 4096;
 
-/// Most commands that one call of [`Core::tick`] ends, so that nobody waits long for the lock.
+/// Maximum number of commands that one [`CommandQueue::tick`] expires, which limits how long the lock is held.
 pub const TICK_MAX: usize = 256;
 
-/// Bounds, from `[commands]`.
+/// Limits from the `[commands]` section.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Most commands that wait for one device.
+    /// Maximum number of waiting commands per device.
     pub waiting_max: usize,
-    /// Most bytes in all.
+    /// Maximum total size of all commands and configurations, in bytes.
     pub bytes_max: u64,
-    /// Largest payload of a command or configuration.
+    /// Maximum payload size of one command or configuration, in bytes.
     pub payload_bytes_max: u64,
 }
 
-/// A command to be added. Its names have been checked.
+/// A command to add, with its device, ID and name already validated.
 #[derive(Clone, Debug)]
 pub struct New {
-    /// Whom it is for.
     pub device: Arc<str>,
-    /// Unique for the device.
+    /// Command ID, unique per device.
     pub id: Arc<str>,
-    /// What to do.
     pub name: String,
-    /// Of the payload.
     pub content_type: Option<String>,
-    /// Parameters.
     pub payload: Bytes,
-    /// How long it waits.
+    /// Time until the command expires.
     pub expires_in: Millis,
 }
 
-/// Where a command is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It waits for its device's answer.
     Waiting(Arc<Command>),
-    /// It is over.
     Closed(Arc<Closed>),
 }
 
-/// What became of an addition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Added {
-    /// It waits now.
+    /// The command was added and now waits for the device.
     New(Arc<Command>),
-    /// It was added before; this is what became of it.
+    /// The same command was added earlier. Contains its current state.
     Repeated(State),
 }
 
-/// Why something was not taken.
+/// The reason why a command or device configuration was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    #[error("command {id:?} of device {device:?} is another one: take another id, or leave it out")]
+    #[error("device {device:?} already has a different command with ID {id:?}; use another ID, or omit it")]
     Conflict { device: Arc<str>, id: Arc<str> },
     #[error(
-        "{waiting} commands wait for device {device:?}, at most {max} may (commands.max_waiting): wait until it answers, or cancel some"
+        "device {device:?} has {waiting} waiting commands, the limit is {max} (commands.max_waiting); wait until the \
+         device answers, or cancel some"
     )]
     DeviceFull { device: Arc<str>, waiting: usize, max: usize },
     #[error(
-        "{bytes} bytes wait for all devices, at most {max} may (commands.max_bytes): wait until they answer, or cancel some"
+        "commands and configurations use {bytes} bytes, the limit is {max} (commands.max_bytes); wait until devices \
+         answer, or cancel some commands"
     )]
     Full { bytes: u64, max: u64 },
-    #[error("{bytes} bytes, at most {max} are taken; send less, or raise commands.max_command")]
+    #[error("the payload has {bytes} bytes, the limit is {max}; send less data, or raise commands.max_command")]
     TooLarge { bytes: u64, max: u64 },
 }
 
-/// What a device's answer leads to.
+/// The action that the caller must take for a device's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// Send this outcome upstream, then call [`Core::end`], in any case [`Core::release`]. It is the first answer's: one
-    /// that came while that was being stored, or after doubt whether it was, changes nothing.
+    /// Store the result event for this outcome, then call [`CommandQueue::end`]. Always call [`CommandQueue::release`].
+    ///
+    /// The outcome is that of the first answer. Answers that arrive while it is being stored, or after a store with an
+    /// uncertain result, do not change it.
     Report(Subject, Outcome),
-    /// It was answered before.
+    /// The device has already answered this command.
     Closed(Arc<Closed>),
-    /// There is no such command, or not any more.
+    /// The command does not exist or has been forgotten.
     Unknown,
 }
 
-/// Which command an outcome is about.
+/// Identifies the command that a result belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
-    /// Whose.
     pub device: Arc<str>,
-    /// Which.
     pub id: Arc<str>,
-    /// What it was to do.
     pub name: String,
 }
 
-/// An answer that is on its way.
+/// A device's answer whose result event is being stored.
 #[derive(Debug)]
 struct Claimed {
     outcome: Outcome,
-    /// How many see to it now.
+    /// Number of callers that are currently storing this result.
     active: u32,
-    /// It may be upstream.
+    /// Whether an earlier attempt may have stored the event despite failing.
     doubtful: bool,
 }
 
@@ -140,11 +133,11 @@ struct Device {
     closed: BTreeMap<u64, Arc<Closed>>,
     ids: BTreeMap<Arc<str>, u64>,
     config: Option<Arc<Config>>,
-    /// Those of `waiting` that subscribers by MQTT have.
+    /// Sequence numbers of the waiting commands that have been published over MQTT.
     published: BTreeSet<u64>,
-    /// Who sent those of `waiting` that did not come from the cloud.
+    /// Sender of each waiting command that was submitted locally rather than by the cloud.
     senders: BTreeMap<u64, Arc<str>>,
-    /// Subscribers by MQTT have the configuration too.
+    /// Whether the current configuration has been published over MQTT.
     config_published: bool,
 }
 
@@ -154,44 +147,41 @@ impl Device {
     }
 }
 
-/// The state in numbers.
+/// Size statistics of the command queue, for metrics and the status page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Commands that wait.
     pub waiting: usize,
-    /// Commands that are over and remembered.
+    /// Number of finished commands that are still remembered.
     pub closed: usize,
-    /// Of these, not yet reported upstream.
+    /// Number of finished commands whose result event is not stored yet.
     pub unreported: usize,
-    /// Devices with a configuration.
     pub configs: usize,
-    /// Devices with anything.
+    /// Number of devices that have a command or a configuration.
     pub devices: usize,
-    /// What all of it counts into `commands.max_bytes`.
+    /// Total bytes charged to `commands.max_bytes`.
     pub bytes: u64,
 }
 
-/// See the module.
+/// In-memory state of all device commands and configurations.
 #[derive(Debug)]
 pub struct Core {
     limits: Limits,
     devices: BTreeMap<Arc<str>, Device>,
-    /// Of what waits.
+    /// Waiting commands, ordered by expiry time.
     deadlines: BTreeMap<(Millis, u64), Key>,
-    /// What is over and reported, the oldest first, and when it expires.
+    /// Finished and reported commands, oldest first, each with its expiry time.
     remembered: BTreeMap<(Millis, u64), (Millis, Key)>,
-    /// What is over and not reported.
+    /// Finished commands whose result event is not stored yet.
     unreported: BTreeMap<u64, Key>,
     claims: BTreeMap<Key, Claimed>,
     next_seq: u64,
     configs: usize,
     bytes: u64,
-    /// What the records tell of the time line.
+    /// Timeline state recovered from the journal records.
     time: Restored,
 }
 
 impl Core {
-    /// Nothing waits.
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
@@ -207,7 +197,8 @@ impl Core {
         }
     }
 
-    /// Takes a command. One with the same id and content as an earlier one (whatever its expiry) is that one.
+    /// Adds a command. A command with the same ID and content as an earlier one is a duplicate, even if its expiry
+    /// differs.
     pub fn add(&mut self, now: Millis, new: New) -> Result<(Added, Option<Record>), Refused> {
         self.forget(now);
         let bytes = new.payload.len() as u64;
@@ -245,7 +236,7 @@ impl Core {
         Ok((Added::New(command.clone()), Some(Record::Added(command))))
     }
 
-    /// What waits for `device` and was added after place `after`, in order.
+    /// Returns the unexpired waiting commands of `device` with a sequence number above `after`, in order.
     pub fn waiting(&self, now: Millis, device: &str, after: u64) -> impl Iterator<Item = &Arc<Command>> {
         let all = self.devices.get(device).into_iter();
         all.flat_map(move |d| d.waiting.range(after.saturating_add(1)..))
@@ -253,12 +244,13 @@ impl Core {
             .filter(move |c| c.expires > now)
     }
 
-    /// The place of a command that `device` was given, for [`Core::waiting`]; of one that is not known, the beginning.
+    /// Returns a command's sequence number, for use with [`CommandQueue::waiting`]. Returns 0 (the start) if the
+    /// command is unknown.
     pub fn place(&self, device: &str, id: &str) -> u64 {
         self.devices.get(device).and_then(|d| d.ids.get(id)).copied().unwrap_or(0)
     }
 
-    /// Where a command is.
+    /// Returns the state of a command, or `None` if it is unknown.
     pub fn state(&self, device: &str, id: &str) -> Option<State> {
         let device = self.devices.get(device)?;
         let seq = device.ids.get(id)?;
@@ -266,17 +258,17 @@ impl Core {
         waiting.or_else(|| device.closed.get(seq).cloned().map(State::Closed))
     }
 
-    /// All that waits, for publishing it anew.
+    /// Returns the waiting commands of all devices, for republishing over MQTT.
     pub fn all_waiting(&self) -> impl Iterator<Item = &Arc<Command>> {
         self.devices.values().flat_map(|d| d.waiting.values())
     }
 
-    /// All configurations.
     pub fn all_configs(&self) -> impl Iterator<Item = &Arc<Config>> {
         self.devices.values().filter_map(|d| d.config.as_ref())
     }
 
-    /// A device answers. An answer to a command that had expired or was cancelled counts: the device did act.
+    /// Registers a device's answer. An answer to an expired or canceled command still counts, because the device did
+    /// execute it.
     pub fn claim(&mut self, device: &str, id: &str, outcome: &Outcome) -> Claim {
         let subject = match self.state(device, id) {
             None => return Claim::Unknown,
@@ -291,7 +283,8 @@ impl Core {
         Claim::Report(subject, claimed.outcome.clone())
     }
 
-    /// One who got [`Claim::Report`] has ended. `doubtful`: it may be upstream although that is not known.
+    /// Releases a claim obtained through [`AnswerDecision::Report`]. Set `doubtful` if the event may have been stored
+    /// despite a failure.
     pub fn release(&mut self, subject: &Subject, doubtful: bool) {
         let key = (subject.device.clone(), subject.id.clone());
         if let Some(claimed) = self.claims.get_mut(&key) {
@@ -303,7 +296,7 @@ impl Core {
         }
     }
 
-    /// The outcome of a claim is upstream.
+    /// Finishes a claimed command after its result event has been stored.
     pub fn end(&mut self, now: Millis, subject: &Subject, outcome: &Outcome) -> Option<Record> {
         self.claims.remove(&(subject.device.clone(), subject.id.clone()));
         match self.state(&subject.device, &subject.id)? {
@@ -312,7 +305,7 @@ impl Core {
         }
     }
 
-    /// An operator takes a command back. `None`: there is none that waits.
+    /// Cancels a waiting command. Returns `None` if no such command is waiting.
     pub fn cancel(&mut self, now: Millis, device: &str, id: &str) -> Option<Record> {
         match self.state(device, id)? {
             State::Waiting(c) => {
@@ -323,8 +316,7 @@ impl Core {
         }
     }
 
-    /// Ends what has expired, at most [`TICK_MAX`] of it, and forgets what is old. A command whose answer is just going
-    /// upstream is left alone.
+    /// Expires up to [`TICK_MAX`] commands and forgets old finished ones. Skips commands whose answer is being stored.
     pub fn tick(&mut self, now: Millis) -> Vec<Record> {
         self.forget(now);
         let due = self.deadlines.range(..=(now, u64::MAX)).map(|(_, key)| key);
@@ -333,20 +325,20 @@ impl Core {
         due.into_iter().map(|key| self.close(now, key, &Outcome::plain(Status::Expired), false)).collect()
     }
 
-    /// When [`Core::tick`] has something to do next.
+    /// Returns the next time at which [`CommandQueue::tick`] has work to do.
     pub fn next_deadline(&self) -> Option<Millis> {
         let expires = self.deadlines.first_key_value().map(|((at, _), _)| *at);
         let old = self.remembered.iter().map(|((at, _), (expires, _))| at.saturating_add(REMEMBERED_MS).max(*expires));
         expires.into_iter().chain(old).min()
     }
 
-    /// Ends that the gateway itself decided and that are to go upstream, the first `most`.
+    /// Returns up to `most` expired or canceled commands whose result event is not stored yet.
     pub fn unreported(&self, most: usize) -> Vec<Arc<Closed>> {
         let closed = |(seq, (device, _)): (&u64, &Key)| self.devices.get(device)?.closed.get(seq).cloned();
         self.unreported.iter().take(most).filter_map(closed).collect()
     }
 
-    /// Such an end is upstream.
+    /// Records that the result event of an expired or canceled command has been stored.
     pub fn reported(&mut self, closed: &Closed) -> Option<Record> {
         let (device, id) = self.unreported.remove(&closed.seq)?;
         let entry = self.devices.get_mut(&device)?.closed.get_mut(&closed.seq)?;
@@ -355,12 +347,11 @@ impl Core {
         Some(Record::Reported { device, id })
     }
 
-    /// A device's configuration.
     pub fn config(&self, device: &str) -> Option<Arc<Config>> {
         self.devices.get(device)?.config.clone()
     }
 
-    /// Sets a device's configuration; `None` as record: it was this already.
+    /// Sets a device's configuration. Returns no record if the configuration is unchanged.
     pub fn configure(
         &mut self,
         now: Millis,
@@ -383,13 +374,13 @@ impl Core {
         Ok((config.clone(), Some(Record::Config(config))))
     }
 
-    /// Removes a device's configuration; `None`: it had none.
+    /// Removes a device's configuration. Returns `None` if the device had none.
     pub fn unconfigure(&mut self, device: &str) -> Option<Record> {
         let config = self.take_config(device)?;
         Some(Record::NoConfig { device: config.device.clone() })
     }
 
-    /// Applies a record at the start, in the order in which they were written.
+    /// Replays one journal record at startup. Records must be passed in the order in which they were written.
     pub fn restore(&mut self, record: Record) {
         match record {
             Record::Added(command) => {
@@ -420,19 +411,18 @@ impl Core {
         }
     }
 
-    /// After the last of them.
+    /// Drops old finished commands after the last journal record has been replayed.
     pub fn restored(&mut self, now: Millis) {
         self.forget(now);
-        // Limits may have been lowered: what waits stays nevertheless.
+        // The limits may have been lowered, but waiting commands are never dropped.
         let _ = self.make_room(now, 0);
     }
 
-    /// What the records tell of the time line, which goes on from there.
+    /// Returns the timeline state recovered from the journal, from which the timeline resumes.
     pub fn time(&self) -> &Restored {
         &self.time
     }
 
-    /// The state in numbers.
     pub fn counts(&self) -> Counts {
         Counts {
             waiting: self.deadlines.len(),
@@ -455,7 +445,7 @@ impl Core {
         device.waiting.insert(command.seq, command);
     }
 
-    /// Ends a command that waits, or says of a closed one how it ended after all.
+    /// Finishes a waiting command, or replaces the outcome of a finished one.
     fn close(&mut self, now: Millis, key: Key, outcome: &Outcome, reported: bool) -> Record {
         let (device, id) = key;
         if let Some(state) = self.drop_command(&device, &id) {
@@ -484,7 +474,7 @@ impl Core {
         device.closed.insert(closed.seq, closed);
     }
 
-    /// Takes a command out of everything, as if it had never been.
+    /// Removes a command from all indexes and returns its last state.
     fn drop_command(&mut self, device: &str, id: &str) -> Option<State> {
         let entry = self.devices.get_mut(device)?;
         let seq = entry.ids.remove(id)?;
@@ -531,14 +521,14 @@ impl Core {
         Some(config)
     }
 
-    /// What is over and reported, in the order in which it makes room: first what has expired, for that is not taken again; of
-    /// both the oldest first.
+    /// Returns finished and reported commands in eviction order, oldest first. Expired commands come before all others,
+    /// because they would not be accepted again anyway.
     fn expendable(&self, now: Millis) -> impl Iterator<Item = (u64, &Key)> {
         let (expired, others): (Vec<_>, Vec<_>) = self.remembered.iter().partition(|(_, (expires, _))| *expires <= now);
         expired.into_iter().chain(others).map(|((_, seq), (_, key))| (*seq, key))
     }
 
-    /// Makes room for `cost` bytes by forgetting what is over and reported.
+    /// Frees capacity for `cost` bytes by evicting finished and reported commands.
     fn make_room(&mut self, now: Millis, cost: u64) -> Result<(), Refused> {
         let max = self.limits.bytes_max;
         let needed = self.bytes.saturating_add(cost).saturating_sub(max);
@@ -561,7 +551,7 @@ impl Core {
         Ok(())
     }
 
-    /// Forgets what is over, reported, and old or too much.
+    /// Drops finished and reported commands that are too old or exceed [`REMEMBERED_MAX`].
     fn forget(&mut self, now: Millis) {
         let old = self.remembered.iter().take_while(|((closed, _), _)| closed.saturating_add(REMEMBERED_MS) <= now);
         let old = old.filter(|(_, (expires, _))| *expires <= now);

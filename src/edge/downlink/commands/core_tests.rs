@@ -1,4 +1,4 @@
-//! The core against a simple model, with crashes at any point of what was written.
+//! Checks the command state machine against a simple model, with crashes after any written record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,7 @@ fn every_limit_refuses_and_what_is_over_makes_room() {
     assert!(matches!(core.configure(0, "h".into(), None, vec![0; 1000].into()), Err(Refused::Full { .. })));
     answer(&mut core, 1, "d", "a", Status::Done);
     core.add(2, new("h", "a", "n", 260)).unwrap();
-    // Only by forgetting "d"'s "a" is there room.
+    // The configuration fits only if command "a" of device "d" is evicted.
     assert!(core.state("d", "a").is_some());
     core.configure(2, "h".into(), None, vec![0; 900].into()).unwrap();
     assert_eq!(core.state("d", "a"), None);
@@ -149,7 +149,7 @@ fn what_is_over_is_forgotten_by_age_and_number() {
     assert_eq!(core.counts(), Counts::default());
 }
 
-/// Pulsar delivers a command again to a subscription that begins anew, as on the other cluster after a fail-over.
+/// Pulsar redelivers commands to a new subscription, for example on the standby cluster after a failover.
 #[test]
 fn an_answered_command_is_not_carried_out_again_before_it_expires() {
     const YEAR: Millis = 365 * REMEMBERED_MS;
@@ -157,7 +157,7 @@ fn an_answered_command_is_not_carried_out_again_before_it_expires() {
     let order = |id: &str, expires_in| New { expires_in, ..new("d", id, "open", 0) };
     core.add(0, order("long", YEAR)).unwrap();
     answer(&mut core, 1, "d", "long", Status::Done);
-    // Many others since then: what has expired is forgotten first.
+    // Many more commands follow; expired ones are evicted first.
     let (from, many) = (5 * REMEMBERED_MS, REMEMBERED_MAX as Millis + 5);
     for now in from..from + many {
         core.add(now, order(&now.to_string(), 1)).unwrap();
@@ -233,7 +233,7 @@ fn the_newest_configuration_wins_and_its_tag_changes_with_it() {
     assert!(core.unconfigure("d").is_some());
     assert!(core.unconfigure("d").is_none());
     assert_eq!(core.counts(), Counts::default());
-    // The version begins again; the tag tells other content apart nevertheless.
+    // The version number restarts, but the tag still distinguishes different content.
     assert_ne!(set(&mut core, "c").0.tag(), first.tag());
 }
 
@@ -251,7 +251,7 @@ enum Step {
         id: u8,
         status: Status,
     },
-    /// Stored upstream, then the process dies before the command is ended.
+    /// The response is stored upstream, but the process dies before the command is closed.
     AnswerLost {
         device: u8,
         id: u8,
@@ -270,11 +270,11 @@ enum Step {
     Tick,
     Report,
     Pass(u64),
-    /// kill -9 or a power cut: the last so many records that nobody waited for are lost.
+    /// `kill -9` or power loss: up to `lost` trailing unsynced records are lost.
     Crash {
         lost: usize,
     },
-    /// In pieces, with something done after each; `finish`: what was before the first goes.
+    /// Incremental compaction with other steps in between. `finish` deletes the records written before it started.
     Tidy {
         bytes_max: usize,
         between: Vec<Step>,
@@ -308,7 +308,7 @@ fn change() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What must be so, kept as simply as can be.
+/// Minimal reference model of the expected state.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     /// (device, id) → (name, bytes, expires, order)
@@ -326,7 +326,7 @@ impl Model {
     }
 }
 
-/// The core, the model, and every state the model was in since the last one that is surely on disk.
+/// The state machine, the model, and the model's history since the last durable record.
 struct Run {
     core: Core,
     model: Model,
@@ -334,7 +334,7 @@ struct Run {
     written: Vec<(Record, Model)>,
     now: u64,
     order: usize,
-    /// So many of the records cannot be lost.
+    /// Number of leading records that survive any crash.
     durable: usize,
 }
 
@@ -344,7 +344,7 @@ impl Run {
     }
 
     fn wrote(&mut self, record: Record) {
-        // Through the bytes, as the journal has it.
+        // Round-trip through the journal encoding.
         let record = Record::decode(&record.encode()).unwrap();
         self.written.push((record, self.model.clone()));
     }
@@ -428,7 +428,7 @@ impl Run {
         }
     }
 
-    /// What is not surely on disk may be there or not, but a beginning of it always.
+    /// Simulates a crash, which keeps all durable records and a prefix of the rest.
     fn crash(&mut self, lost: usize) {
         self.written.truncate(self.written.len().saturating_sub(lost).max(self.durable));
         self.core = Core::new(LIMITS);
@@ -454,14 +454,14 @@ impl Run {
             between.next().into_iter().for_each(|step| self.step(step));
         }
         if finish {
-            // A crash must find nothing where nothing is alive, not what was before.
+            // If no entry is live, recovery must find an empty state, not the one from before compaction.
             self.wrote(Record::Time(Reading { line_ms: self.now, wall_ms: 0 }));
             self.written.drain(..begin);
             self.durable = self.written.len();
             let mut again = Core::new(LIMITS);
             self.written.iter().for_each(|(record, _)| again.restore(record.clone()));
             again.restored(self.now);
-            // What is over may come back; it was forgotten for its place, and nothing depends on it.
+            // Closed commands may reappear. They were evicted only for space, and nothing depends on them.
             let alive = |c: Counts| (c.waiting, c.unreported, c.configs);
             assert_eq!(alive(again.counts()), alive(self.core.counts()));
         }

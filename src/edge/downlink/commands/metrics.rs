@@ -1,4 +1,4 @@
-//! What commands count.
+//! Prometheus metrics for device commands.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -9,19 +9,17 @@ use super::command::Status;
 use super::core::Counts;
 use tidegate_common::observe::metrics::family;
 
-/// Label of an end.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Ended {
     status: &'static str,
 }
 
-/// Label of a way to the device.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Way {
     via: &'static str,
 }
 
-/// How a command or configuration was handed out.
+/// The transport over which a command or configuration was delivered to a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Via {
     Stream,
@@ -43,16 +41,16 @@ impl Via {
 }
 
 tidegate_common::metrics! {
-    /// Metrics of device commands. Clones share their values.
+    /// Metrics for device commands. Clones share their values.
     pub struct Meters {
-        waiting: Gauge = "commands_waiting", "Commands that wait for their device's answer";
-        unreported: Gauge = "commands_unreported", "Ends of commands that are still to go upstream";
+        waiting: Gauge = "commands_waiting", "Commands waiting for the device's answer";
+        unreported: Gauge = "commands_unreported", "Finished commands whose result event is not in the outbox yet";
         configs: Gauge = "commands_configs", "Devices with a configuration";
-        bytes: Gauge = "commands_held_bytes", "What counts into commands.max_bytes now";
-        added: Counter = "commands_added", "Commands taken, repetitions aside";
-        delivered: Family<Way, Counter> = "commands_delivered", "Commands handed out, each time",
+        bytes: Gauge = "commands_used_bytes", "Bytes currently counted against commands.max_bytes";
+        added: Counter = "commands_added", "Commands accepted, excluding duplicates";
+        delivered: Family<Way, Counter> = "commands_delivered", "Command deliveries to devices, including redeliveries",
             family(Via::ALL.map(Via::label));
-        ended: Family<Ended, Counter> = "commands_ended", "Commands that ended, by how",
+        ended: Family<Ended, Counter> = "commands_ended", "Finished commands, by status",
             family(Status::ALL.map(|status| Ended { status: status.text() }));
     }
 }
@@ -74,7 +72,6 @@ impl Meters {
         self.ended.get_or_create(&Ended { status: status.text() }).inc();
     }
 
-    /// A command was handed out.
     pub fn delivered(&self, via: Via) {
         self.delivered.get_or_create(&via.label()).inc();
     }

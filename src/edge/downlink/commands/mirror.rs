@@ -1,6 +1,8 @@
-//! What waits, as retained MQTT messages: published when it comes, cleared when it is over, and all of it retained anew at
-//! every start (the truth is in the journal, so the broker need not keep these messages on disk). That it was published is in the
-//! journal too: to publish it again would queue one more copy for every session that is absent.
+//! Mirrors waiting commands and device configurations as retained MQTT messages.
+//!
+//! A command is published when it is added and cleared when it finishes. The journal is the source of truth, so the
+//! broker need not store these messages: they are retained again at every start. The journal also records that a
+//! message was published, because publishing it again would queue another copy for every offline session.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,56 +19,55 @@ use super::record::Record;
 use super::{Commands, Via};
 use tidegate_common::event::Timestamp;
 
-/// After a message could not be published, the next attempt.
+/// Retry delay after a message could not be published.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Changes that are published at once: they share what they wait for on the disk.
+/// Maximum number of changes published concurrently, so that they share one disk sync.
 const TOGETHER_MAX: usize = 256;
 
-/// A retained message with an empty payload would clear its topic (MQTT 5.0 §3.3.1.3): a command without data says so in JSON.
+/// Payload of a command without data. An empty retained message would clear its topic (MQTT 5.0 §3.3.1.3).
 const NO_DATA: Bytes = Bytes::from_static(b"null");
 
-/// A message for a topic, to be retained, QoS 1.
+/// An MQTT message to publish with QoS 1 and the retain flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retained {
-    /// Topic name.
     pub topic: String,
-    /// Never empty.
+    /// Must not be empty, because an empty payload clears the topic.
     pub payload: Bytes,
-    /// Content type (5.0).
+    /// The MQTT 5.0 Content Type property.
     pub content_type: Option<String>,
-    /// User properties (5.0).
+    /// The MQTT 5.0 user properties.
     pub user: Vec<(String, String)>,
-    /// After how many milliseconds it expires; `None`: never.
+    /// Message expiry in milliseconds, or `None` if the message never expires.
     pub expires_in_ms: Option<u64>,
 }
 
-/// The MQTT side. Messages need not outlive the process.
+/// Publishes retained messages to the embedded MQTT broker. The retained messages need not survive a restart.
 pub trait Publisher: Send + Sync + 'static {
-    /// Publishes and retains a message, instead of what was retained there. Returns once subscribers' sessions that are kept
-    /// have it on disk.
+    /// Publishes a message and replaces the topic's retained message. Returns once the persistent sessions of
+    /// subscribers have it on disk.
     fn publish(&self, message: Retained) -> BoxFuture<'_, Result<(), String>>;
-    /// Only retains it: it was published in an earlier run.
+    /// Retains a message without delivering it to subscribers, because it was published in an earlier run.
     fn retain(&self, message: Retained) -> Result<(), String>;
-    /// Ends what is retained on a topic.
+    /// Removes the retained message of a topic.
     fn clear(&self, topic: String) -> BoxFuture<'_, Result<(), String>>;
 }
 
-/// What may have changed: never more entries than there are commands and configurations, and those that just went.
+/// A command or device configuration whose retained message may be out of date.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Changed {
     Command(Arc<str>, Arc<str>),
     Config(Arc<str>),
 }
 
-/// What waits, or is set.
+/// A waiting command or a current device configuration.
 enum There {
     Command(Arc<Command>),
     Config(Arc<Config>),
 }
 
 impl Changed {
-    /// What there is of it now.
+    /// Returns the item's current value, or `None` if it has finished or been removed.
     fn there(&self, core: &Core) -> Option<There> {
         match self {
             Self::Command(device, id) => match core.state(device, id)? {
@@ -78,21 +79,22 @@ impl Changed {
     }
 }
 
-/// What the mirror has still to do.
+/// The set of items to publish or clear. It has at most one entry per current or recently removed command or
+/// configuration.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// `None`: nobody publishes.
+    /// `None` until the mirror has been started.
     todo: Mutex<Option<BTreeSet<Changed>>>,
     bell: Notify,
 }
 
 impl Changes {
-    /// A command came or went.
+    /// Marks a command as added or finished.
     pub fn command(&self, device: &Arc<str>, id: &Arc<str>) {
         self.add(|| Changed::Command(device.clone(), id.clone()));
     }
 
-    /// A device's configuration came, changed or went.
+    /// Marks a device's configuration as set, changed or removed.
     pub fn config(&self, device: &Arc<str>) {
         self.add(|| Changed::Config(device.clone()));
     }
@@ -114,7 +116,7 @@ impl Changes {
     }
 }
 
-/// Publishes until `stopping`, after [`begin`].
+/// Publishes changes until `stopping` is canceled. Call [`start`] first.
 pub async fn run(commands: &Commands, publisher: &dyn Publisher, stopping: &CancellationToken) {
     let mut failing = false;
     while !stopping.is_cancelled() {
@@ -129,7 +131,7 @@ pub async fn run(commands: &Commands, publisher: &dyn Publisher, stopping: &Canc
             Ok(()) => failing = false,
             Err(reason) => {
                 if !std::mem::replace(&mut failing, true) {
-                    tracing::warn!(reason, "commands cannot be published by MQTT; trying again");
+                    tracing::warn!(reason, "cannot publish commands over MQTT; retrying");
                 }
                 tokio::select! {
                     () = stopping.cancelled() => return,
@@ -140,8 +142,8 @@ pub async fn run(commands: &Commands, publisher: &dyn Publisher, stopping: &Canc
     }
 }
 
-/// Retains what was published in an earlier run; the rest is to be published. Done before anybody can subscribe, or a new subscriber
-/// would miss what is only retained.
+/// Retains the messages published in an earlier run, and queues the rest for publishing. Must run before clients can
+/// subscribe, or they would miss the messages that are only retained.
 pub fn begin(commands: &Commands, publisher: &dyn Publisher) {
     let (now, topics, core) = (commands.0.kept.line().now(), &commands.0.topics, commands.0.lock());
     let mut todo = BTreeSet::new();
@@ -162,7 +164,7 @@ pub fn begin(commands: &Commands, publisher: &dyn Publisher) {
     *commands.0.mirror.lock() = Some(todo);
 }
 
-/// Publishes all of it, in this order. What could not be published stays to be done; the error says why.
+/// Publishes `changes` in order. Items that fail are queued again, and the last error is returned.
 async fn show_all(commands: &Commands, publisher: &dyn Publisher, changes: Vec<Changed>) -> Result<(), String> {
     let look = |core: &Core, _: Millis| changes.iter().map(|change| change.there(core)).collect::<Vec<_>>();
     let shown = match commands.0.look(look).await {
@@ -221,10 +223,11 @@ async fn show(
     }
 }
 
-/// Not waited for, and if it is lost, subscribers get one more copy.
+/// Records in the journal that an item was published, without waiting for the disk. If the record is lost, subscribers
+/// get one extra copy.
 fn remember(commands: &Commands, mark: impl FnOnce(&mut Core) -> Option<Record>) {
     if let (_, Err(reason)) = commands.0.change(|core, _| ((), mark(core).into_iter().collect())) {
-        tracing::debug!(%reason, "that a command was published is not written down");
+        tracing::debug!(%reason, "cannot record in the journal that a command was published");
     }
 }
 

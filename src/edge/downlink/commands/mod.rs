@@ -1,13 +1,14 @@
-//! Commands and configurations for devices: on disk before the operator is answered, waiting until the device has
-//! answered, by HTTP and MQTT alike.
+//! Stores commands and configurations for devices, and delivers them over HTTP and MQTT. A command is on disk before
+//! the operator gets a response, and waits until the device answers.
 //!
 //! ```text
 //! operator ─► add ─► core [pure] ─► journal (fdatasync) ─► 201
 //!                      │ watch                ┌─► Server-Sent Events, long poll
-//!                      └──────────────────────┴─► retained messages (mirror)
-//! device ──► answer ─► claim ─► event upstream (outbox, fdatasync) ─► end ─► journal ─► 200
+//!                      └──────────────────────┴─► retained messages (mqtt_mirror)
+//! device ──► answer ─► claim ─► result event (outbox, fdatasync) ─► end ─► journal ─► 200
 //! ```
-//! A command is handed out again and again until it is answered (at least once): its id tells the device.
+//! Delivery is at least once: a command is redelivered until it is answered. Devices detect duplicates by the command
+//! ID.
 
 pub mod answer;
 pub mod command;
@@ -50,94 +51,90 @@ pub use watch::Watch;
 #[cfg(test)]
 mod tests;
 
-/// Directory of the journal in the data directory.
+/// Name of the journal's directory inside the data directory.
 const DIR: &str = "commands";
 
-/// Puts an event on its way to Pulsar; returns once it is on disk.
+/// Stores command result events in the outbox for delivery to Pulsar.
 pub trait Upstream: Send + Sync + 'static {
-    /// Dropping the future does not undo it.
+    /// Stores `event` and completes once it is on disk. Dropping the future does not cancel the write.
     fn store(&self, event: Event) -> BoxFuture<'_, Result<(), NotStored>>;
 }
 
-/// Why an event was not stored.
+/// Error from storing a command's result event.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotStored {
-    #[error("the result cannot be stored: {0}; send it again later")]
+    #[error("cannot store the command result: {0}; send it again later")]
     Full(String),
-    #[error("the result cannot be stored: {0}; send it again in a moment")]
+    #[error("cannot store the command result: {0}; send it again in a moment")]
     Busy(String),
-    #[error("the result cannot be stored: {0}; send less detail")]
+    #[error("cannot store the command result: {0}; send less detail")]
     TooLarge(String),
-    #[error("the result may not be stored: {0}; send it again")]
+    #[error("the command result may not have been stored: {0}; send it again")]
     Disk(String),
-    #[error("the result cannot be stored: {0}; send it again when the gateway is back")]
+    #[error("cannot store the command result: {0}; send it again after the gateway has restarted")]
     Closed(String),
 }
 
 impl NotStored {
-    /// It may be stored nevertheless.
+    /// Returns whether the event may have been stored despite the error.
     fn is_doubtful(&self) -> bool {
         matches!(self, Self::Disk(_))
     }
 }
 
-/// Why something was not done.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CommandError {
     #[error(transparent)]
     Refused(#[from] Refused),
-    #[error("{0}; it may have been taken nevertheless: repeat it with the same id")]
+    #[error("{0}; the request may have taken effect anyway, so repeat it with the same ID")]
     Unwritten(#[from] AppendError),
-    #[error("{0}; it may have been taken nevertheless: repeat it with the same id")]
+    #[error("{0}; the request may have taken effect anyway, so repeat it with the same ID")]
     NotDurable(#[from] JournalError),
     #[error(transparent)]
     NotStored(#[from] NotStored),
-    #[error("device {device:?} has no command {id:?}, or it ended long ago")]
+    #[error("device {device:?} has no command {id:?}, or the command finished too long ago")]
     Unknown { device: String, id: String },
-    #[error("the configuration of device {device:?} is not what the request expects: look at it, and decide again")]
+    #[error("the configuration of device {device:?} does not match the request's precondition; read it again before \
+         retrying")]
     Changed { device: String },
 }
 
-/// Why commands cannot be kept.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("cannot open the commands: {0}")]
+    #[error("cannot open the command journal: {0}")]
     Journal(#[from] JournalOpenError),
     #[error(
-        "cannot read the commands in {dir}: {reason}; start the newer Tidegate that wrote them, or move the directory away"
+        "cannot read the command journal in {dir}: {reason}; run the newer Tidegate version that wrote it, or move \
+         the directory away"
     )]
     Version { dir: PathBuf, reason: RecordError },
 }
 
-/// What a request to add a command says. Its names must have been checked (`command::check_…`).
+/// A request to add a command. The caller must validate its fields with the `command::check_…` functions.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Whom it is for.
     pub device: String,
-    /// Unique for the device; without one a UUIDv7 is made.
+    /// Command ID, unique per device. A UUIDv7 is generated if this is `None`.
     pub id: Option<String>,
-    /// What to do.
     pub name: String,
-    /// Of the payload.
     pub content_type: Option<String>,
-    /// Parameters.
     pub payload: Bytes,
-    /// How long it waits; by default `commands.expiry`.
+    /// Time until the command expires. Defaults to `commands.expiry`.
     pub expires_in: Option<Duration>,
-    /// The identity that sends it; empty: anonymous. `None`: the cloud, which has signed it.
+    /// Name of the sending identity: empty for an anonymous sender, `None` for a signed command from the cloud.
     pub sender: Option<String>,
 }
 
-/// What became of an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answered {
-    /// It is upstream, and the command is over, with this outcome: that of the first answer, if several came at once.
+    /// The result event is stored and the command is finished. If several answers arrived concurrently, the first one's
+    /// outcome applies.
     Now(Outcome),
-    /// It was answered before.
+    /// The device had already answered this command.
     Before(Arc<Closed>),
 }
 
-/// All commands of this gateway. Cheap to clone.
+/// Handle to the gateway's device commands and configurations. Cheap to clone.
 #[derive(Clone)]
 pub struct Commands(Arc<Inner>);
 
@@ -156,7 +153,7 @@ struct Inner {
 }
 
 impl Commands {
-    /// Opens or makes the commands below `config.node.data_dir`. Blocks on the disk.
+    /// Opens or creates the command journal in `config.node.data_dir`. Blocks on disk I/O.
     pub fn open(
         config: &EdgeConfig,
         clock: &Clock,
@@ -177,8 +174,8 @@ impl Commands {
         let journal = Journal::open(&dir, settings, journal, |bytes| match Record::decode(bytes) {
             Ok(record) => core.restore(record),
             Err(reason @ RecordError::Version(_)) => newer = Some(reason),
-            // The journal's checksum was right: a defect of who wrote it. The others are worth more than this one.
-            Err(reason) => tracing::error!(%reason, "a record of the commands is left out"),
+            // The checksum was valid, so the writer had a bug. Skip this record to save the others.
+            Err(reason) => tracing::error!(%reason, "skipping a malformed record in the command journal"),
         })?;
         if let Some(reason) = newer {
             return Err(OpenError::Version { dir, reason });
@@ -202,7 +199,7 @@ impl Commands {
         })))
     }
 
-    /// Expires, reports and tidies until `tasks` stops.
+    /// Spawns the maintenance task, which expires commands, reports their results and compacts the journal.
     pub fn start(&self, tasks: &Tasks) {
         let (commands, stopping) = (self.clone(), tasks.stopping().clone());
         tasks.spawn("commands", async move {
@@ -211,8 +208,8 @@ impl Commands {
         });
     }
 
-    /// Keeps a retained message for everything that waits, from now on until `tasks` stops. To be called before anybody can
-    /// subscribe.
+    /// Mirrors waiting commands and configurations as retained MQTT messages until `tasks` stops. Call this before
+    /// clients can subscribe.
     pub fn publish_to(&self, tasks: &Tasks, publisher: Arc<dyn Publisher>) {
         mirror::begin(self, publisher.as_ref());
         let (commands, stopping) = (self.clone(), tasks.stopping().clone());
@@ -222,7 +219,7 @@ impl Commands {
         });
     }
 
-    /// Takes a command; returns once it is on disk. Dropping the future does not undo it.
+    /// Adds a command and returns once it is on disk. Dropping the future does not undo the change.
     pub async fn add(&self, request: Request) -> Result<Added, CommandError> {
         let new = New {
             device: request.device.into(),
@@ -248,13 +245,13 @@ impl Commands {
         Ok(added)
     }
 
-    /// Why the journal takes and answers nothing at present.
+    /// Returns the reason why the journal is currently unavailable, if it is.
     pub fn journal_trouble(&self) -> Option<Arc<str>> {
         self.0.kept.journal().trouble()
     }
 
-    /// What waits for `device` and was added after place `after` (0: from the beginning), in order: about `bytes_max` of it,
-    /// but at least one.
+    /// Returns the waiting commands of `device` after position `after` (0 for all), in order. Payloads total at most
+    /// `bytes_max`, except that the first command is always included.
     pub async fn waiting(&self, device: &str, after: u64, bytes_max: usize) -> Result<Vec<Arc<Command>>, CommandError> {
         self.0
             .look(|core, now| {
@@ -268,29 +265,30 @@ impl Commands {
             .await
     }
 
-    /// The place after which to go on for a device that has seen the command `id`.
+    /// Returns the position of command `id`, after which [`Commands::waiting`] resumes for a device that has seen it.
     pub fn place(&self, device: &str, id: &str) -> u64 {
         self.0.lock().place(device, id)
     }
 
-    /// Where a command is.
+    /// Returns the state of a command, or `None` if it is unknown.
     pub async fn state(&self, device: &str, id: &str) -> Result<Option<State>, CommandError> {
         self.0.look(|core, _| core.state(device, id)).await
     }
 
-    /// Tells of changes of what is addressed to `device`.
+    /// Returns a watcher that wakes when the commands or the configuration of `device` change.
     pub fn subscribe(&self, device: &str) -> Watch {
         watch::Watch::new(self.0.clone(), device)
     }
 
-    /// A device answers: returns once that is on its way to Pulsar and the command is over, both on disk. May be
-    /// dropped at any time; the answer then counts or not, and repeating it settles it.
+    /// Handles a device's answer, and returns once both the result event and the finished command are on disk.
+    ///
+    /// The future may be dropped at any time. The answer may then have been recorded or not, and it is safe to repeat.
     pub async fn answer(&self, device: &str, id: &str, outcome: &Outcome) -> Result<Answered, CommandError> {
         let claim = self.0.lock().claim(device, id, outcome);
         let (subject, outcome) = match claim {
             Claim::Report(subject, outcome) => (subject, outcome),
             Claim::Closed(closed) => {
-                // Answered only once that it is closed is on disk.
+                // Respond only after the record that finished the command is on disk.
                 self.0.look(|_, _| ()).await?;
                 return Ok(Answered::Before(closed));
             }
@@ -307,7 +305,8 @@ impl Commands {
         Ok(Answered::Now(outcome))
     }
 
-    /// Takes a command back, if it waits; `None`: there is no such command. Whether its device has begun is not known.
+    /// Cancels a command if it is still waiting, and returns its state, or `None` if it is unknown. The device may
+    /// already have started executing it.
     pub async fn cancel(&self, device: &str, id: &str) -> Result<Option<State>, CommandError> {
         let (state, position) = self.0.change(|core, now| {
             let records = core.cancel(now, device, id).into_iter().collect();
@@ -317,8 +316,9 @@ impl Commands {
         Ok(state)
     }
 
-    /// Cancels the commands that wait and whose senders may send none any more; an empty name is anonymous. Does not wait for the disk:
-    /// what is lost with a power cut is cancelled at the next start.
+    /// Cancels the waiting commands of senders for which `may_send` returns `false`. An empty name means anonymous.
+    ///
+    /// Does not wait for the disk. If a power cut loses the change, the commands are canceled again at the next start.
     pub fn withdraw(&self, may_send: impl Fn(&str) -> bool) {
         let (count, _) = self.0.change(|core, now| {
             let records = core.withdraw(now, may_send);
@@ -327,13 +327,13 @@ impl Commands {
         if count > 0 {
             tracing::warn!(
                 count,
-                "cancelled commands that waited for devices: their senders are no operators any more"
+                "canceled waiting device commands because their senders are no longer operators"
             );
         }
     }
 
-    /// Sets a device's configuration if `expects` takes the one that it has. Returns once it is on disk; `true`: it was another one
-    /// before, or none.
+    /// Sets a device's configuration if the precondition `expects` accepts the current one. Returns once it is on disk,
+    /// with `true` if it changed.
     pub async fn configure(
         &self,
         device: &str,
@@ -355,12 +355,12 @@ impl Commands {
         Ok(set)
     }
 
-    /// A device's configuration.
     pub async fn config(&self, device: &str) -> Result<Option<Arc<Config>>, CommandError> {
         self.0.look(|core, _| core.config(device)).await
     }
 
-    /// Removes a device's configuration if `expects` takes it; `false`: it had none.
+    /// Removes a device's configuration if the precondition `expects` accepts it. Returns `false` if the device had
+    /// none.
     pub async fn unconfigure(&self, device: &str, expects: impl FnOnce(&Config) -> bool) -> Result<bool, CommandError> {
         let (had, position) = self.0.change(|core, _| {
             if core.config(device).is_some_and(|config| !expects(&config)) {
@@ -374,37 +374,35 @@ impl Commands {
         Ok(had)
     }
 
-    /// Device and command that a message on `topic` answers, if it is such a topic.
+    /// Returns the device and command ID if `topic` is a command result topic.
     pub fn result_topic(&self, topic: &str) -> Option<(String, String)> {
         self.0.topics.result(topic)
     }
 
-    /// The state in numbers.
     pub fn counts(&self) -> Counts {
         self.0.lock().counts()
     }
 
-    /// A point in time as people read it.
+    /// Converts a time on the commands' timeline to wall-clock time.
     pub fn show(&self, at: Millis) -> Timestamp {
         self.0.kept.line().show(at)
     }
 
-    /// `commands.max_wait`
+    /// Returns the maximum duration of a long poll (`commands.max_wait`).
     pub fn wait_max(&self) -> Duration {
         self.0.wait_max
     }
 
-    /// `commands.max_command`
+    /// Returns the maximum payload size (`commands.max_command`).
     pub fn payload_bytes_max(&self) -> u64 {
         self.0.payload_bytes_max
     }
 
-    /// Counts a command that was handed out.
     pub fn delivered(&self, via: Via) {
         self.0.meters.delivered(via);
     }
 
-    /// Puts what is left on disk.
+    /// Flushes and closes the journal.
     pub async fn close(&self) {
         self.0.kept.close("commands").await;
     }
@@ -415,8 +413,8 @@ impl Inner {
         self.kept.lock()
     }
 
-    /// Changes the state and hands its records to the journal, then tells whom it concerns. The position is that of
-    /// everything up to now, records or not.
+    /// Changes the state, appends the resulting records to the journal, and notifies watchers. The returned position
+    /// covers all changes so far, even if this one produced no record.
     fn change<T>(
         &self,
         work: impl FnOnce(&mut Core, Millis) -> (T, Vec<Record>),
@@ -459,19 +457,20 @@ impl Inner {
         }
     }
 
-    /// Reads the state, and returns once all that it shows is on disk.
+    /// Reads the state, and returns once everything that was read is on disk.
     async fn look<T>(&self, work: impl FnOnce(&Core, Millis) -> T) -> Result<T, CommandError> {
         self.kept.look(work).await
     }
 
-    /// Sends the end of a command upstream.
+    /// Stores the result event of a command in the outbox.
     async fn report(&self, subject: &Subject, outcome: &Outcome) -> Result<(), NotStored> {
         let now = Timestamp::from_unix_ms(self.clock.unix_ms());
         self.upstream.store(event(&self.node, subject, outcome, now)).await
     }
 }
 
-/// The right to send an answer upstream, given back in any case. Dropped on the way, it leaves doubt.
+/// Releases the claim on a command's result when dropped. If dropped while storing, the result is marked as possibly
+/// stored.
 struct Claimed<'a> {
     inner: &'a Inner,
     subject: Subject,

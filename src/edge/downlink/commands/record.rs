@@ -1,8 +1,8 @@
-//! Changes of the commands' state as they go to the journal: applied in order they give the state again. [pure]
+//! Binary format of the command journal's records. Replaying them in order restores the state. [pure]
 //!
 //! ```text
 //! record  version u8 · kind u8 · fields
-//! text    length u16 · UTF-8        (an absent content type is an empty one)
+//! text    length u16 · UTF-8        (an absent content type is encoded as empty)
 //! bytes   length u32 · bytes
 //! ```
 //! All numbers are little-endian. The journal's frames carry the checksum.
@@ -15,78 +15,64 @@ use super::command::{Closed, Command, Config, Digest, Millis, Outcome, Status};
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
 use tidegate_storage::journal::time_line::{READING_LEN, Reading};
 
-/// The version written; a reader refuses others.
+/// Format version of the records. Readers reject any other version.
 pub const VERSION: u8 = 1;
 
-/// One change.
+/// One change to the commands or device configurations, as stored in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// A command waits; also written again when the journal is tidied.
+    /// A command was added. Compaction writes this record again for each waiting command.
     Added(Arc<Command>),
-    /// A command is over.
+    /// A command finished with the given outcome.
     Ended {
-        /// Whose.
         device: Arc<str>,
-        /// Which.
         id: Arc<str>,
-        /// How.
         outcome: Outcome,
-        /// When.
+        /// Time at which the command finished.
         closed: Millis,
-        /// Whether that has gone upstream.
+        /// Whether the result event has been stored in the outbox.
         reported: bool,
     },
-    /// The end of a command has gone upstream.
+    /// The result event of an expired or canceled command was stored in the outbox.
     Reported {
-        /// Whose.
         device: Arc<str>,
-        /// Which.
         id: Arc<str>,
     },
-    /// The whole of a command that is over: written when the journal is tidied.
+    /// The full state of a finished command. Written only by compaction.
     Closed(Arc<Closed>),
-    /// A device's configuration.
+    /// A device's configuration was set.
     Config(Arc<Config>),
-    /// A device has none any more.
+    /// A device's configuration was removed.
     NoConfig {
-        /// Whose.
         device: Arc<str>,
     },
-    /// How far the time line and the wall clock are; written now and then.
+    /// A periodic sample of the timeline and the wall clock.
     Time(Reading),
-    /// A command that waits was published by MQTT: sessions that subscribe to it have it.
+    /// A waiting command was published over MQTT, so subscribed sessions already have it.
     Published {
-        /// Whose.
         device: Arc<str>,
-        /// Which.
         id: Arc<str>,
     },
-    /// The same of a device's configuration.
+    /// A version of a device's configuration was published over MQTT.
     ConfigPublished {
-        /// Whose.
         device: Arc<str>,
-        /// Which one.
         version: u64,
     },
-    /// Who sent a command that waits. Written behind it; a command without one came from the cloud, or from an earlier version.
+    /// The sender of a waiting command, written after its `Added` record. Absent for commands from the cloud or from
+    /// older Tidegate versions.
     Sender {
-        /// Whose.
         device: Arc<str>,
-        /// Which.
         id: Arc<str>,
-        /// The operator's name; empty: anonymous.
+        /// The operator's name, or empty for an anonymous sender.
         sender: Arc<str>,
     },
 }
 
-/// Why bytes are not a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Written by a version of Tidegate that this one cannot read.
     #[error("the record has version {0}; this Tidegate reads version {VERSION}")]
     Version(u8),
-    /// The content does not fit together.
-    #[error("the record of a command is malformed")]
+    #[error("malformed record in the command journal")]
     Malformed,
 }
 
@@ -102,7 +88,6 @@ const CONFIG_PUBLISHED: u8 = 9;
 const SENDER: u8 = 10;
 
 impl Record {
-    /// As bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = FieldWriter(vec![VERSION]);
         match self {
@@ -160,7 +145,6 @@ impl Record {
         out.0
     }
 
-    /// From bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut from = FieldReader(bytes);
         if let Some(version) = from.u8().filter(|version| *version != VERSION) {
@@ -170,7 +154,7 @@ impl Record {
     }
 }
 
-/// Names and texts are far below 64 KiB: `command`'s limits.
+/// Writes strings with 16-bit lengths. The limits in `command` keep them far below 64 KiB.
 fn texts(out: &mut FieldWriter, texts: &[&str]) {
     texts.iter().for_each(|text| out.text(text));
 }

@@ -1,4 +1,5 @@
-//! The shell: what is answered is on disk, what waits is seen, and nothing is lost by dropping a future.
+//! Tests the async command store: acknowledged commands are durable, pending ones are visible, and dropping a future
+//! loses nothing.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -7,7 +8,7 @@ use super::command::Status;
 use super::*;
 use tidegate_storage::journal::Meters;
 
-/// Takes events, or refuses them.
+/// Fake upstream that stores or rejects events.
 #[derive(Default)]
 struct Sink {
     events: Mutex<Vec<Event>>,
@@ -73,11 +74,11 @@ impl Site {
         self.commands.as_ref().unwrap()
     }
 
-    /// Ends without a word to the journal, and starts again.
+    /// Drops the store without closing its journal, then reopens it.
     async fn again(&mut self) {
         self.commands = None;
         for _ in 0..200 {
-            // The journal's thread lets go of the directory a moment later.
+            // The journal thread releases the directory lock a moment later.
             let metrics = Metrics::default();
             let meter = Meters::new(&metrics).of("commands");
             match Commands::open(&self.config, &Clock::system(), &metrics, meter, self.sink.clone()) {
@@ -137,7 +138,8 @@ async fn a_command_is_not_over_before_its_result_is_stored() {
     let e = site.now().answer("d", "a", &Outcome::plain(Status::Done)).await.unwrap_err();
     assert!(matches!(e, CommandError::NotStored(NotStored::Full(_))), "{e}");
     assert_eq!(waiting(site.now(), "d").await, ["a"]);
-    // The device drops the request while its result is being stored: repeating it settles it, with one event.
+    // The device cancels its request while the result is being stored. A retry closes the command with exactly one
+    // event.
     site.sink.refuse.store(false, Ordering::SeqCst);
     site.sink.hang.store(true, Ordering::SeqCst);
     let commands = site.now().clone();
@@ -192,7 +194,7 @@ async fn what_expires_or_is_cancelled_is_reported_however_long_that_takes() {
     assert_eq!(site.now().counts().unreported, 2);
     assert!(site.sink.asked.load(Ordering::SeqCst) > 0);
     assert!(tasks.stop(Duration::from_secs(5)).await);
-    // Not reported yet, and not forgotten.
+    // Unreported results survive a restart.
     site.again().await;
     assert_eq!(site.now().counts().unreported, 2);
     site.sink.refuse.store(false, Ordering::SeqCst);
@@ -243,7 +245,7 @@ async fn the_journal_stays_within_its_bounds_however_much_passes_through() {
         loop {
             match site.now().add(add.clone()).await {
                 Ok(_) => break,
-                // The journal was full for a moment: it asks for a rewriting, and then goes on.
+                // The journal is briefly full; it triggers compaction and then accepts writes again.
                 Err(CommandError::Unwritten(_) | CommandError::NotDurable(_)) => {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
@@ -269,7 +271,7 @@ async fn the_journal_stays_within_its_bounds_however_much_passes_through() {
     assert_eq!(waiting(site.now(), "d").await, [""; 0]);
 }
 
-/// Remembers what is retained.
+/// Fake publisher that records retained messages.
 #[derive(Default)]
 struct Shelf {
     retained: Mutex<std::collections::BTreeMap<String, Retained>>,
@@ -342,7 +344,7 @@ async fn what_waits_is_retained_and_cleared_when_it_is_over() {
     assert!(tasks.failure().is_none());
 }
 
-/// Takes as long for one message as for three.
+/// Publisher that completes only when three publishes run concurrently.
 struct Together(tokio::sync::Barrier);
 
 impl Publisher for Together {

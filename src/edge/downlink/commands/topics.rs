@@ -1,28 +1,30 @@
-//! The MQTT topics of commands, their results and configurations, and of the gateway's own word on models. [pure]
+//! Builds and parses the MQTT topics for commands, results and device configurations, and protects the topics that
+//! announce model versions. [pure]
 
 use super::command::{check_device, check_id};
 use tidegate_config::EdgeConfig;
 
-/// The level of a template that stands for the device.
+/// Placeholder for the device name in a topic template.
 const DEVICE: &str = "{device}";
 
-/// What is below a command's topic for the device's answer.
+/// Last level of the topic on which a device answers a command.
 const RESULT: &str = "result";
 
-/// Who may publish on a topic, as far as commands are concerned.
+/// The party that is allowed to publish on a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Speaker<'a> {
-    /// It has nothing to do with commands.
+    /// The topic is unrelated to commands, so no extra restriction applies.
     Anybody,
-    /// The gateway, for operators: who is there obeys, or sets itself up by, what comes on it.
+    /// The gateway, on behalf of operators. Devices take commands or configuration from this topic.
     Gateway,
-    /// The gateway alone: it says there what it has done.
+    /// Only the gateway itself, which announces model versions on this topic.
     GatewayAlone,
-    /// This device, which answers a command.
+    /// The named device, which answers a command on this topic.
     Device(&'a str),
 }
 
-/// Templates from `[commands]`, and the topics of `[[model]]`. The configuration's check has seen to it that each has the device as a level.
+/// Topic templates from `[commands]` and the topics of `[[model]]`. Configuration validation ensures that each template
+/// has a `{device}` level.
 #[derive(Clone, Debug)]
 pub struct Topics {
     commands: String,
@@ -31,30 +33,29 @@ pub struct Topics {
 }
 
 impl Topics {
-    /// As configured.
     pub fn new(config: &EdgeConfig) -> Self {
         let models = config.model.iter().filter_map(|model| model.topic.clone()).collect();
         Self { commands: config.commands.topic.clone(), config: config.commands.config_topic.clone(), models }
     }
 
-    /// Where a command is retained.
+    /// Returns the topic on which a command is retained.
     pub fn command(&self, device: &str, id: &str) -> String {
         format!("{}/{id}", fill(&self.commands, device))
     }
 
-    /// Where a device's configuration is retained.
+    /// Returns the topic on which a device's configuration is retained.
     pub fn config(&self, device: &str) -> String {
         fill(&self.config, device)
     }
 
-    /// Device and command that a message on `topic` answers, if it is such a topic.
+    /// Returns the device and command ID if `topic` is a command result topic.
     pub fn result(&self, topic: &str) -> Option<(String, String)> {
         let (device, rest) = below(&self.commands, topic)?;
         let (id, _) = rest?.split_once('/').filter(|(_, last)| *last == RESULT)?;
         (check_device(device).is_ok() && check_id(id).is_ok()).then(|| (device.to_owned(), id.to_owned()))
     }
 
-    /// Whose word a message on `topic` is.
+    /// Returns the party that is allowed to publish on `topic`.
     pub fn speaker<'a>(&self, topic: &'a str) -> Speaker<'a> {
         if self.models.iter().any(|model| model == topic) {
             return Speaker::GatewayAlone;
@@ -69,7 +70,7 @@ impl Topics {
     }
 }
 
-/// The device of a topic that begins with `template`, and what is below it.
+/// Matches the start of `topic` against `template`, and returns the device name and the remaining levels.
 fn below<'a>(template: &str, topic: &'a str) -> Option<(&'a str, Option<&'a str>)> {
     let (mut device, mut rest) = (None, Some(topic));
     for wanted in template.split('/') {

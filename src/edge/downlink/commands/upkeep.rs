@@ -1,4 +1,4 @@
-//! What happens without anybody asking: commands expire, ends are reported upstream, the journal is tidied.
+//! Background task that expires commands, stores their result events and compacts the journal.
 
 use std::time::Duration;
 
@@ -11,25 +11,25 @@ use super::core::{Subject, TICK_MAX};
 use super::record::Record;
 use super::{Commands, Inner, Millis};
 
-/// While anything waits, the time is written this often: a gateway that always boots in 1970 must not wait for ever with
-/// commands that expire.
+/// Interval for writing the time to the journal while commands wait. Without it, commands might never expire on a
+/// gateway that always boots in 1970.
 const TIME_EVERY_MS: Millis = 10 * 60 * 1000;
 
-/// Shortest pause between two rounds, and the pause after something could not be done.
+/// Minimum pause between two maintenance rounds.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Retry delay after result events could not be stored.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Longest pause: deadlines beyond it are looked at again then.
+/// Maximum pause between two maintenance rounds, even if the next deadline is later.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
-/// Ends reported in one go: with their events half a megabyte.
+/// Maximum number of results reported in one round (about 0.5 MB of events).
 const REPORTS_MAX: usize = 1024;
 
-/// Runs until `stopping`.
 pub async fn run(commands: &Commands, stopping: &CancellationToken) {
     let inner = &commands.0;
     let mut journal_ended = false;
-    // After a failure nothing is reported before this.
+    // Earliest time for the next attempt after a failure.
     let mut report_at: Option<Instant> = None;
     while !stopping.is_cancelled() {
         let (ended, _) = inner.change(|core, now| {
@@ -50,7 +50,7 @@ pub async fn run(commands: &Commands, stopping: &CancellationToken) {
                 Ok(unfinished) => (more, report_at) = (more || unfinished, None),
                 Err(reason) => {
                     if report_at.is_none() {
-                        tracing::warn!(reason, "ends of commands are not reported yet; trying again");
+                        tracing::warn!(reason, "cannot store the result events of expired or canceled commands; retrying");
                     }
                     report_at = Some(Instant::now() + RETRY);
                 }
@@ -63,7 +63,7 @@ pub async fn run(commands: &Commands, stopping: &CancellationToken) {
             due = inner.kept.journal().tidy_due(), if !journal_ended => {
                 journal_ended = !due;
                 if let Err(reason) = inner.kept.compact().await {
-                    tracing::debug!(%reason, "the commands' journal was not tidied");
+                    tracing::debug!(%reason, "cannot compact the command journal");
                 }
             }
             () = tokio::time::sleep(pause) => {}
@@ -81,11 +81,11 @@ fn pause(commands: &Commands) -> Duration {
     left.clamp(PAUSE, PAUSE_MAX)
 }
 
-/// Sends upstream how commands ended that no device answered. `true`: there is more; an error: not now.
+/// Stores the result events of expired and canceled commands. Returns `true` if more may be left.
 async fn report(commands: &Commands) -> Result<bool, String> {
     let inner = &commands.0;
     let ends = inner.lock().unreported(REPORTS_MAX);
-    // Together, so that they share a commit.
+    // Store the events concurrently, so that they share one commit.
     let reported = join_all(ends.iter().map(|closed| report_one(inner, closed))).await;
     reported.into_iter().collect::<Result<(), String>>()?;
     Ok(ends.len() == REPORTS_MAX)
@@ -94,7 +94,7 @@ async fn report(commands: &Commands) -> Result<bool, String> {
 async fn report_one(inner: &Inner, closed: &Closed) -> Result<(), String> {
     let subject = Subject { device: closed.device.clone(), id: closed.id.clone(), name: closed.name.clone() };
     inner.report(&subject, &closed.outcome).await.map_err(|e| e.to_string())?;
-    // Not waited for: with a crash it is reported once more, under the same event id.
+    // Do not wait for the disk. After a crash, the result is reported again with the same event ID.
     let ((), noted) = inner.change(|core, _| ((), core.reported(closed).into_iter().collect()));
     noted.map(drop).map_err(|e| e.to_string())
 }

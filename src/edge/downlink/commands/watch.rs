@@ -1,4 +1,4 @@
-//! Who waits for news about which device: one entry per device that somebody listens for, nothing for the others.
+//! Wakes tasks that wait for changes to a device's commands or configuration.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,12 +7,12 @@ use tokio::sync::watch;
 
 use super::Inner;
 
-/// The entries.
+/// One notification channel for each device that currently has a watcher.
 #[derive(Debug, Default)]
 pub struct Watchers(Mutex<HashMap<Arc<str>, watch::Sender<()>>>);
 
 impl Watchers {
-    /// Wakes whoever waits for news about `device`.
+    /// Wakes all watchers of `device`.
     pub fn tell(&self, device: &str) {
         if let Some(sender) = self.lock().get(device) {
             sender.send_replace(());
@@ -29,7 +29,8 @@ impl Watchers {
     }
 }
 
-/// Tells that something about a device has changed since the last look: subscribe, look, wait, look again.
+/// Signals changes to one device's commands or configuration. To avoid missing a change, subscribe before reading the
+/// state.
 pub struct Watch {
     inner: Arc<Inner>,
     device: Arc<str>,
@@ -48,14 +49,13 @@ impl Watch {
         Self { inner, device, changes }
     }
 
-    /// Whose news these are.
     pub fn device(&self) -> &str {
         &self.device
     }
 
-    /// Waits for a change since the last one that this returned for. May be dropped at any time.
+    /// Waits until something has changed since the previous call returned. Cancel safe.
     pub async fn changed(&mut self) {
-        // The sender is kept as long as this lives.
+        // The sender lives as long as this watcher, so this error cannot occur.
         if self.changes.changed().await.is_err() {
             std::future::pending::<()>().await;
         }

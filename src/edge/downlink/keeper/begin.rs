@@ -1,4 +1,4 @@
-//! What runs after the process has started: decided from the trial's record before anything else is started.
+//! Chooses the configuration to run at startup from the trial record, before any other component starts.
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,39 +9,38 @@ use crate::downlink::trial::{Action, Input, Machine, Number, Place, Policy};
 use tidegate_config::{EdgeConfig, OwnFile, Warning};
 use tidegate_fleet::artefact::KeyError;
 
-/// A machine whose first configuration can be started.
+/// The configuration chosen at startup, with the trial state machine and its outstanding work.
 #[derive(Debug)]
 pub struct Begun {
-    /// The machine.
     pub machine: Machine,
-    /// What is to be started. While a document is on trial that is the committed configuration, which the document is
-    /// applied over once the gateway runs.
+    /// The configuration to start with. During a trial this is the committed one; the candidate is applied once the
+    /// gateway is running.
     pub config: EdgeConfig,
-    /// What is to run.
+    /// Source of the configuration that should run after startup.
     pub place: Place,
-    /// It is on trial.
+    /// Whether `source` is a candidate on trial.
     pub on_trial: bool,
-    /// Of the [`Action::Apply`] that asked for it, which is to be answered once it runs.
+    /// Generation of the [`Action::Apply`] that must be answered once the configuration runs.
     pub generation: u64,
-    /// What should be known of it although it is used.
+    /// Non-fatal problems found while loading the configuration.
     pub warnings: Vec<Warning>,
-    /// To be given to the machine, in this order.
+    /// Inputs to pass to the state machine, in order.
     pub inputs: VecDeque<Input>,
-    /// To be done before that.
+    /// Actions to perform before passing `inputs`.
     pub actions: VecDeque<Action>,
-    /// Reports from this one on were decided since the process started.
+    /// Sequence number of the first report decided since the process started.
     pub decided_from: u64,
 }
 
 impl Begun {
-    /// The own file alone, whatever is on disk.
+    /// Uses only the local configuration, regardless of what is on disk.
     pub fn local(machine: Machine, own: &OwnFile) -> Self {
         Self {
             machine,
             config: own.alone().clone(),
             place: Place::Local,
             on_trial: false,
-            // The machine has asked for it first of all.
+            // Applying the local configuration is the state machine's first action.
             generation: 1,
             warnings: Vec::new(),
             inputs: VecDeque::new(),
@@ -51,10 +50,12 @@ impl Begun {
     }
 }
 
-/// Takes up what is on disk, and goes from one configuration to the next until one can be started; the own file is the
-/// last and needs nothing. `check` says what keeps a configuration from being started although it reads well. Blocks on the
-/// disk: the record must say that a document on trial was loaded once more before it is. An error is a disk that does not
-/// answer: then nobody knows what was committed.
+/// Reads the trial record and tries configurations in order until one can be started. The local configuration is the
+/// last resort.
+///
+/// `check` tests whether a valid configuration can be started on this machine. Blocks on disk I/O, because a start must
+/// be counted in the record before a document on trial is loaded. Fails if the disk cannot be read, in which case the
+/// committed configuration is unknown.
 pub fn begin(
     own: &OwnFile,
     store: &Store,
@@ -72,13 +73,13 @@ pub fn begin(
                 Action::Persist { write, record } => inputs.push_back(match store.persist(&record) {
                     Ok(()) => Input::Persisted { write },
                     Err(reason) => {
-                        tracing::error!(%reason, dir = %store.dir().display(), "cannot write the record of the trial");
+                        tracing::error!(%reason, dir = %store.dir().display(), "cannot write the trial record");
                         Input::NotPersisted { write }
                     }
                 }),
                 Action::Apply { generation, place } => {
                     let loaded = store::load(own, store.slots(), &place).and_then(|(config, warnings)| {
-                        // What runs without anything pushed is not judged here.
+                        // The local configuration is the last resort, so it is not checked here.
                         let checked = if place == Place::Local { Ok(()) } else { check(&config) };
                         checked.map(|()| (config, warnings))
                     });
@@ -100,23 +101,23 @@ pub fn begin(
                             });
                         }
                         Err(detail) => {
-                            tracing::error!(reason = detail, "a pushed document cannot be used");
+                            tracing::error!(reason = detail, "cannot load a pushed document at startup");
                             inputs.push_back(Input::NotApplied { generation, detail });
                         }
                     }
                 }
-                // None of these is asked for before something runs; if it is, the loop has to do it.
+                // No other action is expected before a configuration runs. If one occurs, the config agent performs it.
                 other => later.push_back(other),
             }
         }
         let Some(input) = inputs.pop_front() else {
-            return Err(io::Error::other("the record of the trial names nothing that could run"));
+            return Err(io::Error::other("the trial record contains no configuration that can be started"));
         };
         actions.extend(machine.handle(0, input));
     }
 }
 
-/// The committed configuration, or the own file if that cannot be had now.
+/// Loads the committed configuration, falling back to the local one if that fails.
 fn committed(
     own: &OwnFile,
     store: &Store,
@@ -126,18 +127,18 @@ fn committed(
     let loaded = store::load(own, store.slots(), &machine.record().committed.place);
     let loaded = loaded.and_then(|(config, _)| check(&config).map(|()| config));
     loaded.unwrap_or_else(|reason| {
-        tracing::error!(reason, "the committed document cannot be used");
+        tracing::error!(reason, "cannot load the committed document; falling back to the local configuration");
         own.alone().clone()
     })
 }
 
-/// Whom a gateway with its own file `own` believes, and what it took before, as far as that is stored.
+/// Builds the inbox verifier from the keys in `own`, the stored keyring and the last accepted assignment.
 pub fn inbox(own: &EdgeConfig, store: Option<&Store>, settled: Number) -> Result<Inbox, KeyError> {
     let (accepted, keyring) = store.map_or((None, None), |store| (store.accepted(), store.keyring()));
     let accepted = accepted.unwrap_or_else(|| accepted_after_loss(settled));
     let (inbox, refused) = Inbox::new(&own.node.id, &own.downlink, keyring, accepted)?;
     if let Some(refusal) = refused {
-        tracing::warn!(%refusal, "the stored keyring does not count any more");
+        tracing::warn!(%refusal, "the stored keyring is no longer valid and is ignored");
     }
     Ok(inbox)
 }
@@ -243,7 +244,7 @@ mod tests {
         assert_eq!((events, begun.place, begun.on_trial), (7, committed.place, false));
         assert_eq!(last(&begun), (Outcome::Reverted, Some(Reason::TooManyStarts)));
 
-        // One that cannot be loaded is over at once.
+        // A candidate that cannot be loaded is reverted immediately.
         gateway.record(committed, Some(gateway.put(Slot::B, 5, WRONG)), 0);
         let (events, begun) = gateway.begin();
         assert_eq!((events, last(&begun)), (7, (Outcome::Reverted, Some(Reason::NotApplied))));
@@ -255,7 +256,7 @@ mod tests {
         let committed = gateway.put(Slot::A, 3, GOOD);
         let candidate = gateway.put(Slot::B, 4, "[uplink]\nbatch_events = 9\n");
         gateway.record(committed, Some(candidate), 0);
-        // What the record is written to first cannot be made: a directory has its name.
+        // Make the write fail: a directory occupies the name of the record's temporary file.
         std::fs::create_dir(gateway.dir.path().join("downlink/trial.new")).unwrap();
         let (events, begun) = gateway.begin();
         assert_eq!((events, begun.on_trial), (7, false));

@@ -1,4 +1,4 @@
-//! The operator's own check of a configuration: a program, run within bounds.
+//! Runs an operator-supplied health command with limits on its time and output.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -9,20 +9,23 @@ use tokio::process::Command;
 
 use tidegate_config::env;
 
-/// Longest output that is told; the rest is read and forgotten.
+/// Maximum number of output bytes included in an error message. The rest is read and discarded.
 const OUTPUT_BYTES_MAX: usize = 256;
 
-/// Time for output that is still in the pipe when the program has ended.
+/// Time limit for reading output that is still in the pipe after the program has exited.
 const OUTPUT_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// Runs `command` (program and arguments) for at most `time`. The error says how it failed, and what it said. However it
-/// ends, also by dropping this, everything in its process group is killed; what left the group is not ours. When this
-/// process is killed itself, it lives on. Our own variables are not handed over: they may hold a token.
+/// Runs `command` (program and arguments) for at most `time`. An error describes the failure and includes the program's
+/// output.
+///
+/// The whole process group is killed when the call ends or the future is dropped. Processes that left the group are not
+/// affected, and the program survives if this process is killed. Tidegate's own environment variables are removed,
+/// because they may contain a token.
 pub async fn run(command: &[String], time: Duration) -> Result<(), String> {
     run_with(command, &[], time, "downlink.health_timeout").await
 }
 
-/// The same with these variables; `key` is the configuration's that says the time.
+/// Like [`run`], with extra environment variables. `key` names the timeout's configuration key in error messages.
 pub async fn run_with(
     command: &[String],
     variables: &[(&str, String)],
@@ -39,7 +42,7 @@ pub async fn run_with(
         command.env_remove(name);
     });
     command.envs(variables.iter().map(|(name, value)| (name, value)));
-    let mut child = command.spawn().map_err(|e| format!("{program} cannot be run: {e}"))?;
+    let mut child = command.spawn().map_err(|e| format!("cannot run {program}: {e}"))?;
     let _group = Group(child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)));
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
@@ -61,20 +64,20 @@ pub async fn run_with(
     let said = said(&out, &err);
     match status {
         Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => Err(format!("{program}: {status}{said}")),
-        Ok(Err(e)) => Err(format!("{program}: cannot be waited for: {e}")),
-        Err(_) => Err(format!("{program}: not ended within {time:?} ({key}){said}")),
+        Ok(Ok(status)) => Err(format!("{program} failed with {status}{said}")),
+        Ok(Err(e)) => Err(format!("cannot wait for {program} to exit: {e}")),
+        Err(_) => Err(format!("{program} did not exit within {time:?} ({key}){said}")),
     }
 }
 
-/// What was said last counts most, and that is said on standard error.
+/// Formats the program's output as one line for an error message, preferring standard error.
 fn said(out: &[u8], err: &[u8]) -> String {
     let text = String::from_utf8_lossy(if err.trim_ascii().is_empty() { out } else { err });
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     if text.is_empty() { text } else { format!(": {text}") }
 }
 
-/// Reads to the end and keeps the beginning: a full pipe would stop the program.
+/// Keeps the first [`OUTPUT_BYTES_MAX`] bytes but reads to the end, because a full pipe would block the program.
 async fn beginning(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut buffer = [0; 1024];
@@ -84,12 +87,12 @@ async fn beginning(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
     }
 }
 
-/// A process group, killed when dropped.
+/// Kills a process group when dropped.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // ESRCH: nobody is left.
+        // Ignore ESRCH, which means that the group has no processes left.
         let _ = self.0.map(|group| kill_process_group(group, Signal::KILL));
     }
 }
@@ -109,15 +112,15 @@ mod tests {
         assert_eq!(run(&[], LONG).await, Ok(()));
         assert_eq!(shell("exit 0", LONG).await, Ok(()));
         let failed = shell("echo fine; echo 'the valve  hangs' >&2; exit 3", LONG).await.unwrap_err();
-        assert_eq!(failed, "/bin/sh: exit status: 3: the valve hangs");
+        assert_eq!(failed, "/bin/sh failed with exit status: 3: the valve hangs");
         let missing = run(&["/nowhere/check".to_owned()], LONG).await.unwrap_err();
-        assert!(missing.starts_with("/nowhere/check cannot be run: No such file"), "{missing}");
+        assert!(missing.starts_with("cannot run /nowhere/check: No such file"), "{missing}");
     }
 
     #[tokio::test]
     async fn much_output_stops_nothing_and_is_cut() {
         let failed = shell("yes | head -c 1000000; exit 1", LONG).await.unwrap_err();
-        assert!(failed.starts_with("/bin/sh: exit status: 1: y y") && failed.len() < 300, "{failed}");
+        assert!(failed.starts_with("/bin/sh failed with exit status: 1: y y") && failed.len() < 300, "{failed}");
     }
 
     #[tokio::test]
@@ -126,10 +129,10 @@ mod tests {
         let file = dir.path().join("pid");
         let script = format!("sleep 300 & echo $! > {}; echo waits; wait", file.display());
         let failed = shell(&script, Duration::from_secs(2)).await.unwrap_err();
-        assert!(failed.contains("not ended within 2s") && failed.ends_with(": waits"), "{failed}");
+        assert!(failed.contains("did not exit within 2s") && failed.ends_with(": waits"), "{failed}");
         let pid = std::fs::read_to_string(file).unwrap();
         let stat = std::path::PathBuf::from(format!("/proc/{}/stat", pid.trim()));
-        // Killed: gone, or waiting for whoever inherited it to take note.
+        // A killed process is either gone or a zombie that its new parent has not reaped yet.
         let gone = || std::fs::read_to_string(&stat).map_or(true, |stat| stat.contains(") Z "));
         for _ in 0..500 {
             if gone() {

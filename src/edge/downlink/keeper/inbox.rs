@@ -1,4 +1,4 @@
-//! What an inbox message comes to, given what was taken before. [pure]
+//! Verifies inbox messages against the trusted keys and the last accepted assignment. [pure]
 
 use std::collections::VecDeque;
 
@@ -9,10 +9,10 @@ use tidegate_fleet::artefact::{
 };
 use tidegate_fleet::number::Number;
 
-/// Refusals that are remembered, so that a message that comes again with every connection is told once.
+/// Number of rejections remembered, so that a message redelivered on every connection is reported only once.
 const TOLD_MAX: usize = 16;
 
-/// Whom this node believes, and what it took before.
+/// Verifier for inbox messages. Holds the trusted keys and the last accepted assignment.
 #[derive(Debug)]
 pub struct Inbox {
     node: String,
@@ -21,30 +21,30 @@ pub struct Inbox {
     told: VecDeque<(Digest, &'static str)>,
 }
 
-/// What a message comes to. Nothing of it counts before it is stored: [`Inbox::believe`], [`Inbox::took`].
+/// The result of verifying an inbox message. It takes effect only after the caller stores it and calls
+/// [`Inbox::set_trust`] or [`Inbox::set_accepted`].
 #[derive(Debug)]
 pub struct Reading {
-    /// A newer keyring, and whom it lets us believe.
+    /// A newer keyring, if the message has one, and the resulting trusted keys.
     pub keyring: Option<(Envelope, Trust)>,
-    /// What it asks for.
     pub asks: Asks,
-    /// What nobody has heard of yet.
+    /// Rejections that have not been reported yet.
     pub refused: Vec<Refusal>,
 }
 
-/// What a message asks for.
+/// The action that an inbox message requests.
 #[derive(Debug)]
 pub enum Asks {
-    /// To try this.
+    /// Put this new assignment on trial.
     Try(Box<Offer>),
-    /// What became of this assignment, which was taken before.
+    /// Report the outcome of this already accepted assignment again.
     Again(Number),
-    /// Nothing that anybody was allowed to ask for.
+    /// The message contains no acceptable assignment.
     Nothing,
 }
 
 impl Asks {
-    /// The assignment's number, if it is authentic.
+    /// Returns the assignment number, if the message has an authentic assignment.
     pub fn number(&self) -> Option<Number> {
         match self {
             Self::Try(offer) => Some(offer.assignment.at()),
@@ -55,8 +55,8 @@ impl Asks {
 }
 
 impl Inbox {
-    /// For `node`, with the keys of its own file and those of the stored keyring, and what was taken before. A keyring that
-    /// does not count any more is the second part.
+    /// Creates the verifier from the locally configured keys and the stored keyring. Also returns a rejection if the
+    /// stored keyring is no longer valid.
     pub fn new(
         node: &str,
         own: &Downlink,
@@ -67,36 +67,37 @@ impl Inbox {
         Ok((Self { node: node.to_owned(), trust, accepted, told: VecDeque::new() }, refused))
     }
 
-    /// The own file has other keys now.
+    /// Replaces the locally configured keys. Returns a rejection if the stored keyring is no longer valid with them.
     pub fn set_own(&mut self, own: &Downlink, keyring: Option<Envelope>) -> Result<Option<Refusal>, KeyError> {
         let (trust, refused) = with_keyring(Trust::new(own)?, keyring);
         self.trust = trust;
         Ok(refused)
     }
 
-    /// Whether there is anybody to believe: else the inbox is not read.
+    /// Returns whether any key is trusted. Without keys, the inbox is not read.
     pub fn is_open(&self) -> bool {
         Role::ALL.into_iter().any(|role| self.trust.keys(role).next().is_some())
     }
 
-    /// Whom it believes.
     pub fn trust(&self) -> &Trust {
         &self.trust
     }
 
-    /// The last assignment that it took.
+    /// Returns the number of the last accepted assignment.
     pub fn accepted(&self) -> Number {
         self.accepted.at()
     }
 
-    /// Keys in force by what they may sign, for operators.
+    /// Returns the IDs of the trusted keys by role, for the status page.
     pub fn keys(&self) -> Vec<(Role, Vec<KeyId>)> {
         let ids = |role| self.trust.keys(role).map(|key| key.id()).filter(|id| !self.trust.is_revoked(*id)).collect();
         Role::ALL.into_iter().map(|role| (role, ids(role))).collect()
     }
 
-    /// Looks at a message. `settled`: the highest number that the trial knows; one that was taken and is higher was on its
-    /// way when the process ended, and is asked for again.
+    /// Verifies an inbox message.
+    ///
+    /// `settled` is the highest assignment number known to the trial. An accepted assignment with a higher number was
+    /// interrupted by a restart, and is requested again.
     pub fn read(&mut self, bytes: &[u8], settled: Number, now: Option<Timestamp>) -> Reading {
         let taken = self.accepted;
         let accepted = match taken.at() > settled {
@@ -107,7 +108,7 @@ impl Inbox {
         let Judgement { keyring, state } = judge(bytes, &situation);
         let mut refused = Vec::new();
         let keyring = keyring.and_then(|keyring| keyring.map_err(|refusal| refused.push(refusal)).ok());
-        // What was taken before it expired is not refused for coming again afterwards.
+        // An assignment that was accepted before it expired is not rejected when it is redelivered later.
         let state = match state {
             Err(Refusal::Expired { what, expires_at, now }) => {
                 match judge(bytes, &Situation { now: None, trust: &self.trust, node: &self.node, accepted }).state {
@@ -137,7 +138,7 @@ impl Inbox {
         Reading { keyring, asks, refused }
     }
 
-    /// Whether nobody has heard yet that `bytes` were refused for `code`; now somebody has.
+    /// Returns `true` the first time that `bytes` are rejected for `code`, and remembers the rejection.
     pub fn is_news(&mut self, bytes: &[u8], code: &'static str) -> bool {
         let entry = (Digest::of(bytes), code);
         if self.told.contains(&entry) {
@@ -150,18 +151,18 @@ impl Inbox {
         true
     }
 
-    /// A keyring is stored.
+    /// Replaces the trusted keys. Call this after the new keyring is on disk.
     pub fn believe(&mut self, trust: Trust) {
         self.trust = trust;
     }
 
-    /// An offer's acceptance is stored.
+    /// Records the last accepted assignment. Call this after it is on disk.
     pub fn took(&mut self, accepted: Accepted) {
         self.accepted = accepted;
     }
 }
 
-/// `own` with a stored keyring, unless it does not count any more.
+/// Extends the locally configured keys with the stored keyring, unless that keyring is no longer valid.
 fn with_keyring(own: Trust, keyring: Option<Envelope>) -> (Trust, Option<Refusal>) {
     match keyring.map(|keyring| own.with_keyring(keyring)) {
         None => (own, None),
@@ -170,8 +171,8 @@ fn with_keyring(own: Trust, keyring: Option<Envelope>) -> (Trust, Option<Refusal
     }
 }
 
-/// What was taken before, when the file that says so is lost: all that the trial has settled is old, and the last of it may
-/// come again.
+/// Reconstructs the last accepted assignment when its file is lost. Numbers below `settled` count as old, and `settled`
+/// itself may be offered again.
 pub fn accepted_after_loss(settled: Number) -> Accepted {
     Accepted::new(settled.before(), None)
 }
@@ -215,15 +216,15 @@ mod tests {
         let mut first = inbox(Accepted::default());
         let bytes = message(5, "", 1);
         let Asks::Try(offer) = first.read(&bytes, 0.into(), None).asks else { panic!("not offered") };
-        // Taken, and then the power went: the trial knows nothing of it.
+        // Power fails after the assignment is accepted but before the trial records it.
         let mut inbox = inbox(offer.accepted);
         assert!(matches!(inbox.read(&bytes, 4.into(), None).asks, Asks::Try(again) if again == offer));
-        // Another one of the same number is not it.
+        // A different assignment with the same number is rejected.
         let reading = inbox.read(&message(5, "another", 1), 4.into(), None);
         assert!(matches!(reading.asks, Asks::Nothing));
         assert_eq!(codes(&reading), ["number-reused"]);
         assert_eq!(codes(&inbox.read(&message(4, "", 1), 4.into(), None)), ["older"]);
-        // Once it is tried it is known.
+        // After its trial, the assignment is recognized as a repeat.
         assert!(matches!(inbox.read(&bytes, 5.into(), None).asks, Asks::Again(Number { epoch: 0, n: 5 })));
         assert_eq!(codes(&inbox.read(&bytes, 5.into(), None)), [""; 0]);
     }

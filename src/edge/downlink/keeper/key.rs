@@ -1,6 +1,8 @@
-//! The gateway's own key, with which it proves that a report is from it: made at the first start, and never sent.
+//! The private key with which the gateway signs its reports. It is generated at the first start and never leaves the
+//! machine.
 //!
-//! Beside `downlink` and not in it: who removes that, to go back to the gateway's own file, replaces no gateway.
+//! The file is outside the `downlink` directory, so that deleting that directory to return to the local configuration
+//! keeps the gateway's identity.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -13,44 +15,46 @@ use tidegate_common::sys::files;
 use tidegate_fleet::artefact::SecretKey;
 use tidegate_fleet::artefact::keys::{SECRET_KEY_FILE_BYTES_MAX, SEED_BYTES};
 
-/// The file in the data directory (PKCS#8, PEM).
+/// Name of the key file in the data directory (PKCS#8, PEM).
 pub const FILE: &str = "report.key";
 
-/// Nobody else reads it.
+/// Permissions of the key file: readable only by its owner.
 const MODE: u32 = 0o600;
 
-/// The key of the gateway with this data directory; if there is none, or one that is ruined, one is made. `None`: there is none
-/// now, and what the gateway reports does not count in the cloud; ask again later. Blocks on the disk.
+/// Loads the report key from `data_dir`, or generates one if the file is missing or corrupt. Blocks on disk I/O.
+///
+/// Returns `None` if no key is available now. The cloud ignores unsigned reports, so the caller should retry later.
 pub fn report_key(data_dir: &Path) -> Option<SecretKey> {
     let path = data_dir.join(FILE);
     let found = match read(&path) {
         Ok(found) => found,
         Err(error) => {
-            // It may be there the next time, and the cloud takes no other one before an operator says so.
-            tracing::error!(file = %path.display(), %error, "the gateway's key cannot be read now; that is tried again");
+            // Do not generate a new key: the read may succeed later, and the cloud accepts a different key only after
+            // an operator approves it.
+            tracing::error!(file = %path.display(), %error, "cannot read the gateway's report signing key; will retry");
             return None;
         }
     };
     match found.map(|pem| SecretKey::from_pem(&pem)) {
         Some(Ok(key)) => return Some(key),
         Some(Err(error)) => {
-            tracing::error!(file = %path.display(), %error, "the gateway's key is ruined; look after the disk");
+            tracing::error!(file = %path.display(), %error, "the gateway's report signing key is corrupt and will be replaced; check the disk");
         }
         None => {}
     }
     match make(&path) {
         Ok(key) => {
-            tracing::info!(key = %key.public().id(), "made the key with which this gateway signs its reports");
+            tracing::info!(key = %key.public().id(), "generated the key with which this gateway signs its reports");
             Some(key)
         }
         Err(error) => {
-            tracing::error!(file = %path.display(), %error, "no key can be made: the cloud does not count what this gateway reports");
+            tracing::error!(file = %path.display(), %error, "cannot create a report signing key; the cloud ignores this gateway's reports until one exists");
             None
         }
     }
 }
 
-/// What is in the file, if there is one.
+/// Reads the key file. Returns `None` if it does not exist.
 fn read(path: &Path) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
     let mut pem = Zeroizing::new(Vec::with_capacity(SECRET_KEY_FILE_BYTES_MAX + 1));
     let limit = u64::try_from(SECRET_KEY_FILE_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
@@ -61,10 +65,10 @@ fn read(path: &Path) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
     }
 }
 
-/// Durable before it is used: the cloud remembers it.
+/// Generates a key and makes it durable before its first use, because the cloud pins the first key that it sees.
 fn make(path: &Path) -> io::Result<SecretKey> {
     let mut seed = Zeroizing::new([0_u8; SEED_BYTES]);
-    SystemRandom::new().fill(seed.as_mut()).map_err(|_| io::Error::other("the system has no random numbers"))?;
+    SystemRandom::new().fill(seed.as_mut()).map_err(|_| io::Error::other("the system random number generator failed"))?;
     let key = SecretKey::from_seed(&seed).map_err(io::Error::other)?;
     files::replace_private(path, SecretKey::pem_of_seed(&seed).as_bytes(), MODE)?;
     Ok(key)
@@ -95,7 +99,7 @@ mod tests {
         let key = report_key(dir.path()).unwrap();
         let [file, kept] = [FILE, "kept"].map(|name| dir.path().join(name));
         fs::rename(&file, &kept).unwrap();
-        // Nothing is at the beginning of a process's memory: reading it fails with EIO, as on a bad disk, also for root.
+        // Address 0 is unmapped, so reading `/proc/self/mem` fails with EIO like a bad disk, even for root.
         std::os::unix::fs::symlink("/proc/self/mem", &file).unwrap();
         assert!(report_key(dir.path()).is_none());
         fs::rename(&kept, &file).unwrap();

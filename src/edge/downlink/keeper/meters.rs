@@ -1,4 +1,4 @@
-//! What is counted about pushed configuration.
+//! Prometheus metrics for pushed configuration.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -7,36 +7,33 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use tidegate_fleet::report::Outcome;
 
-/// Labels of a decision.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Decision {
     outcome: &'static str,
     reason: &'static str,
 }
 
-/// Label of a refusal.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Code {
     reason: &'static str,
 }
 
 tidegate_common::metrics! {
-    /// Metrics of pushed configuration. Clones share their values.
+    /// Metrics for pushed configuration. Clones share their values.
     pub struct Meters {
-        pub committed: Gauge = "downlink_committed_number", "Number of the committed assignment; 0: none";
-        pub on_trial: Gauge = "downlink_on_trial", "1 while a pushed configuration is not decided yet";
+        pub committed: Gauge = "downlink_committed_number", "Number of the committed assignment, or 0 if there is none";
+        pub on_trial: Gauge = "downlink_on_trial", "1 while a pushed configuration is on trial or waiting for one";
         decisions: Family<Decision, Counter> = "downlink_decisions", "Assignments decided, by outcome and reason";
-        refused: Family<Code, Counter> = "downlink_refused", "Pushed messages and commands refused, by reason";
+        refused: Family<Code, Counter> = "downlink_refused", "Pushed messages and commands rejected, by reason";
     }
 }
 
 impl Meters {
-    /// Counts a decision; `reason` is empty when there is none.
+    /// Counts the outcome of an assignment. `reason` is empty if there was no failure.
     pub fn decided(&self, outcome: Outcome, reason: &'static str) {
         self.decisions.get_or_create(&Decision { outcome: outcome.text(), reason }).inc();
     }
 
-    /// Counts a refusal.
     pub fn refused(&self, reason: &'static str) {
         self.refused.get_or_create(&Code { reason }).inc();
     }

@@ -1,9 +1,9 @@
-//! What keeps pushed configuration on a gateway: its files, what runs at a start, whom it believes, what it tells.
-//! The loop that applies it is `app::keeper`; it knows a running gateway by a narrow trait.
+//! Building blocks for pushed configuration on a gateway: storage, startup, verification and status. The loop that uses
+//! them is `app::config_agent`, which controls the running gateway through a narrow trait.
 //!
 //! ```text
-//! inbox ─► Inbox (signature, number) ─► accepted (on disk) ─► valid over the own file? ─► trial::Machine ─► slots
-//! commands ─► orders (signature, expiry) ─► commands' journal ─► acknowledged
+//! inbox ─► Inbox (signature, number) ─► accepted (on disk) ─► valid with the local file? ─► trial::Machine ─► slots
+//! commands ─► CommandReceiver (signature, expiry) ─► command journal ─► acknowledged
 //! ```
 
 pub mod begin;
@@ -23,11 +23,14 @@ pub use inbox::Inbox;
 pub use status::Status;
 pub use store::Store;
 
-/// 2026-01-01T00:00:00Z: a clock before this program was written is wrong, as after a boot without a battery.
+/// 2026-01-01T00:00:00Z. An earlier time predates this program, so the clock must be wrong, for example after a boot
+/// without an RTC battery.
 const CLOCK_WRONG_BEFORE_MS: i64 = 1_767_225_600_000;
 
-/// The time; `None` while the clock cannot be right. One that is merely behind lets expired things live longer; what was
-/// replaced by something newer is refused by its number all the same.
+/// Returns the current time, or `None` if the clock is obviously wrong.
+///
+/// A clock that is merely behind accepts expired messages for longer. Superseded messages are still rejected by their
+/// number.
 pub fn trusted_now(clock: &Clock) -> Option<Timestamp> {
     let now_ms = clock.unix_ms();
     (now_ms >= CLOCK_WRONG_BEFORE_MS).then(|| Timestamp::from_unix_ms(now_ms))

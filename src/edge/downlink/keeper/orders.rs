@@ -1,4 +1,5 @@
-//! Commands for devices from the cloud: believed, put into the journal, and only then acknowledged.
+//! Receives device commands from the cloud. Each one is verified and written to the journal before it is acknowledged
+//! to Pulsar.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,38 +17,37 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_fleet::artefact::{Command, Envelope, Kind, Refusal, Trust};
 
-/// A command that was not taken and will not be.
+/// A command from the cloud that was permanently rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unfit {
-    /// As it came.
+    /// The raw message as received.
     pub bytes: Bytes,
-    /// A code for machines.
+    /// Machine-readable reason code.
     pub reason: &'static str,
-    /// For people.
+    /// Human-readable explanation.
     pub detail: String,
 }
 
-/// What the work needs.
+/// Verifies device commands from the cloud and stores them.
 pub struct Orders {
-    /// Where commands are kept.
     pub commands: Commands,
-    /// This node.
     pub node: String,
-    /// For expiry.
     pub clock: Clock,
-    /// Whom it believes now.
+    /// The currently trusted signing keys.
     pub trust: watch::Receiver<Arc<Trust>>,
-    /// Hears of what is refused.
+    /// Passes rejected commands to the config agent, which reports them.
     pub unfit: mpsc::Sender<Unfit>,
 }
 
 impl Orders {
-    /// Takes commands in their order until `stopping`. One that is refused is acknowledged as well, or it would come again
-    /// for ever; one that the disk does not take now is tried again, and holds up those behind it.
+    /// Stores commands in order until `stopping` is canceled.
+    ///
+    /// Rejected commands are acknowledged too, or Pulsar would redeliver them forever. A command that cannot be written
+    /// to disk is retried, and blocks later commands.
     pub async fn run(self, mut heard: mpsc::Receiver<(Bytes, Taken)>, stopping: CancellationToken) {
         let mut orders = Vec::new();
         while let Some(1..) = stopping.run_until_cancelled(heard.recv_many(&mut orders, COMMANDS_MAX)).await {
-            // Each has its place before any waits for the disk, so that they share a sync.
+            // Every command gets its sequence number before any of them waits for the disk, so they share one sync.
             let all = join_all(orders.drain(..).map(|(bytes, taken)| self.take(bytes, taken)));
             if stopping.run_until_cancelled(all).await.is_none() {
                 return;
@@ -65,7 +65,7 @@ impl Orders {
     async fn one(&self, bytes: &[u8]) -> Result<(), (&'static str, String)> {
         let mut backoff = Backoff::default();
         loop {
-            // Judged again each time: it may expire meanwhile.
+            // Verify on every attempt, because the command may have expired meanwhile.
             let request = self.judge(bytes)?;
             let name =
                 format!("command {:?} for device {:?}", request.id.as_deref().unwrap_or_default(), request.device);
@@ -77,7 +77,7 @@ impl Orders {
                 CommandError::Refused(refused) => return Err((code(refused), format!("{name}: {error}"))),
                 error => {
                     let wait = backoff.after_failure(random::bits());
-                    tracing::error!(reason = %error, "{name} is not taken yet; trying again in {wait:?}");
+                    tracing::error!(reason = %error, "cannot store {name} yet; retrying in {wait:?}");
                     tokio::time::sleep(wait).await;
                 }
             }
@@ -128,7 +128,7 @@ mod tests {
     use tidegate_fleet::artefact::SecretKey;
     use tidegate_storage::journal::Meters;
 
-    /// Answers of devices, of which there are none.
+    /// Upstream that discards device responses; these tests produce none.
     struct Nowhere;
 
     impl Upstream for Nowhere {
@@ -145,7 +145,8 @@ mod tests {
         Commands::open(&config, &Clock::system(), &metrics, journal, Arc::new(Nowhere)).unwrap()
     }
 
-    /// Takes commands with these ids for the device `d`, and tells of each whether Pulsar may forget it.
+    /// Delivers commands with `ids` for device `d`. Each receiver reports whether its command may be acknowledged to
+    /// Pulsar.
     fn take(commands: &Commands, ids: &[&str]) -> (BoxFuture<'static, ()>, Vec<oneshot::Receiver<bool>>) {
         let (clock, key) = (Clock::system(), SecretKey::from_seed(&[3; 32]).unwrap());
         let (cloud, heard) = mpsc::channel(COMMANDS_MAX);
@@ -185,7 +186,7 @@ mod tests {
         taking.await;
         assert_eq!(told.remove(0).await, Ok(true));
         assert!(commands.state("d", "a").await.unwrap().is_some());
-        // The journal takes nothing any more, and the process ends while that is tried again.
+        // The journal rejects all writes, and the process stops during the retries.
         commands.close().await;
         let (taking, mut told) = take(&commands, &["b"]);
         assert_eq!(taking.now_or_never(), None);

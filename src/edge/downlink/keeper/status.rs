@@ -1,4 +1,4 @@
-//! Pushed configuration on the status page: written by the loop, read by the HTTP interface.
+//! Status of pushed configuration. The config agent writes it, and the HTTP status page reads it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,104 +13,99 @@ use tidegate_fleet::artefact::{Digest, Role};
 use tidegate_fleet::number::{Number, is_zero};
 use tidegate_fleet::report::{ModelPresent, Outcome, Running};
 
-/// What there is to see.
+/// The `downlink` section of the gateway's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Snapshot {
-    /// Whether anything pushed is taken: keys are configured, and the gateway was not started with --local.
+    /// Whether pushed messages are accepted: keys are configured, and the gateway was not started with
+    /// `--ignore-pushed`.
     pub open: bool,
-    /// Started with --local: what is committed does not run.
+    /// Whether the gateway was started with `--ignore-pushed`, so that the committed document is not applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub local_only: bool,
     /// The configuration that runs unless another one is on trial.
     pub committed: Configuration,
-    /// What is not decided yet.
+    /// The configuration that is on trial or waiting for its next trial.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trial: Option<OnTrial>,
-    /// What was decided last.
+    /// The outcome of the most recently decided assignment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last: Option<Decision>,
-    /// Decisions that the cloud has not acknowledged.
+    /// Number of decisions that the cloud has not acknowledged yet.
     pub reports_waiting: usize,
-    /// What was refused last, since the start.
+    /// The most recent rejection since the process started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refusal>,
-    /// Ids of the keys in force, by what they may sign.
+    /// IDs of the trusted keys, by role.
     pub keys: BTreeMap<&'static str, Vec<String>>,
-    /// Version of the keyring in force; 0: none.
+    /// Version of the current keyring, or 0 if there is none.
     pub keyring_version: u64,
-    /// Its epoch: the only one whose assignments are taken.
+    /// Epoch of the current keyring. Assignments from other epochs are rejected.
     pub epoch: u64,
-    /// The last assignment that was taken, whatever became of it.
+    /// Number of the last accepted assignment, regardless of its outcome.
     pub accepted: Number,
-    /// Models on this gateway.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelPresent>,
-    /// Why an assigned model is not fetched yet, if something keeps it.
+    /// The reason why fetching an assigned model is delayed, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub models_wait_for: Option<String>,
-    /// The control link.
     pub link: LinkStatus,
 }
 
-/// A configuration.
+/// Identifies a configuration by its assignment and document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Configuration {
-    /// The assignment's epoch, unless it is the first.
+    /// The assignment's epoch. Omitted if it is 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// The assignment's number; 0: the gateway's own file of the beginning.
+    /// The assignment's number, or 0 for the initial local configuration.
     pub number: u64,
-    /// Of the document; null: the gateway's own file alone.
+    /// SHA-256 of the document, or null for the local configuration.
     pub sha256: Option<String>,
-    /// Of the document.
+    /// Version of the document, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
 }
 
-/// A configuration that is not decided yet.
+/// A configuration that has been neither committed nor reverted yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct OnTrial {
-    /// Which.
     #[serde(flatten)]
     pub configuration: Configuration,
-    /// "on-trial", or "waiting" for its next trial.
+    /// Either "on-trial", or "waiting" between two trials.
     pub stage: &'static str,
-    /// Time left to prove itself.
+    /// Time left until the trial times out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seconds_left: Option<u64>,
-    /// Why the last trial of it ended.
+    /// The reason why this configuration's previous trial failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<String>,
 }
 
-/// A decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Decision {
-    /// The assignment's epoch, unless it is the first.
+    /// The assignment's epoch. Omitted if it is 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// The assignment's number.
     pub number: u64,
-    /// What became of it.
     pub outcome: Outcome,
-    /// Why, unless it is committed.
+    /// Machine-readable failure reason. Absent if the assignment was committed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<&'static str>,
-    /// For people.
+    /// Human-readable explanation.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub detail: String,
 }
 
-/// A refusal.
+/// The reason why a pushed message or command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Refusal {
-    /// A code for machines.
+    /// Machine-readable reason code.
     pub reason: String,
-    /// For people.
+    /// Human-readable explanation.
     pub detail: String,
 }
 
-/// The snapshot, shared. Cheap to clone.
+/// Shared handle to the latest [`Snapshot`]. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Status(Arc<Mutex<Inner>>);
 
@@ -121,17 +116,16 @@ struct Inner {
 }
 
 impl Status {
-    /// The link, of which the newest status is shown.
+    /// Sets the control link whose current status is included in every snapshot.
     pub fn set_link(&self, link: Link) {
         self.lock().link = Some(link);
     }
 
-    /// Replaces everything but the link's part.
+    /// Replaces the snapshot. Its `link` field is ignored, because the link status is read on demand.
     pub fn set(&self, snapshot: Snapshot) {
         self.lock().snapshot = snapshot;
     }
 
-    /// A copy.
     pub fn snapshot(&self) -> Snapshot {
         let inner = self.lock();
         let link = inner.link.as_ref().map(Link::status).unwrap_or_default();
@@ -143,7 +137,7 @@ impl Status {
     }
 }
 
-/// The machine as it is shown. `version` knows versions of documents.
+/// Builds a snapshot of the trial state machine and the inbox. `version` looks up a document's version by its digest.
 pub fn of(machine: &Machine, now: Millis, inbox: &Inbox, version: impl Fn(&trial::Digest) -> Option<u64>) -> Snapshot {
     let record = machine.record();
     let configuration = |config: &trial::Config| Configuration {
@@ -193,7 +187,7 @@ pub fn of(machine: &Machine, now: Millis, inbox: &Inbox, version: impl Fn(&trial
     }
 }
 
-/// What is committed, and what is on trial, as reports say it.
+/// Returns the committed configuration and the candidate, in the form used by reports.
 pub fn running(record: &Record) -> (Running, Option<Running>) {
     let of = |config: &trial::Config| Running {
         epoch: config.number.epoch,

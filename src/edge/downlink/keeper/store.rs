@@ -1,16 +1,16 @@
-//! `<data_dir>/downlink`: everything of pushed configuration that must survive the process.
+//! Stores the durable state of pushed configuration in `<data_dir>/downlink`.
 //!
 //! ```text
-//! downlink/trial, slot-a, slot-b    the trial (trial::slots)
-//! downlink/accepted                 epoch, number and digest of the last assignment that was taken (JSON)
-//! downlink/models                   assigned models that could not be stored where models are (JSON)
-//! downlink/proven                   at which addresses the assignment of a document was found (JSON)
-//! downlink/reserve                  room for the files above when the disk is full
-//! downlink/keyring                  the newest keyring, as it came (a DSSE envelope)
-//! downlink/lock                     held by the process that uses them
+//! downlink/trial, slot-a, slot-b    trial record and documents (trial::slots)
+//! downlink/accepted                 epoch, number and digest of the last accepted assignment (JSON)
+//! downlink/models                   assigned models that the model store could not record yet (JSON)
+//! downlink/proven                   addresses at which each document's assignment was found (JSON)
+//! downlink/reserve                  space reserved for the files above, for when the disk is full
+//! downlink/keyring                  the newest keyring, as received (a DSSE envelope)
+//! downlink/lock                     held by the process that uses this directory
 //! ```
-//! Removing the directory while the gateway is stopped goes back to its own file for good; the cloud's current assignment
-//! is then tried as if it were new.
+//! Deleting the directory while the gateway is stopped discards all pushed configuration. The cloud's current
+//! assignment then goes on trial as if it were new.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
@@ -29,72 +29,66 @@ use tidegate_fleet::artefact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::artefact::{Accepted, Digest, Envelope, ModelAssigned};
 use tidegate_pulsar::wire::Address;
 
-/// The directory in the data directory.
+/// Name of the store's directory inside the data directory.
 pub const DIR: &str = "downlink";
 
-/// See [`RESERVE_BYTES`].
+/// Name of the file that reserves [`RESERVE_BYTES`] of disk space.
 const RESERVE: &str = "reserve";
 
-/// The name that errors give a document.
+/// The name by which error messages refer to a pushed document.
 pub const DOCUMENT: &str = "document";
 
-/// Largest file `accepted`: a number and a digest.
+/// Maximum size of the `accepted` file, which holds a number and a digest.
 const ACCEPTED_BYTES_MAX: usize = 4096;
 
-/// Largest file `proven`: sixteen long URLs for each of its documents.
+/// Maximum size of the `proven` file: enough for sixteen long URLs per document.
 const PROVEN_BYTES_MAX: usize = 64 * 1024;
 
-/// Largest file `models`: a part of an assignment, and its number.
+/// Maximum size of the `models` file, which holds part of an assignment and its number.
 const MODELS_BYTES_MAX: usize = 2 * ASSIGNMENT_BYTES_MAX;
 
-/// Documents whose addresses are remembered: what two slots hold, and as many that may come again.
+/// Number of documents whose verified addresses are kept: two for the slots, and two that may be assigned again.
 const PROVEN_MAX: usize = 4;
 
-/// Taken from the disk before it is full: the largest document beside the one before it, and the small files. What cures a
-/// full disk (a smaller outbox, say) must find room.
+/// Disk space reserved for two documents of maximum size and the small files. A document that fixes a full disk, for
+/// example by shrinking the outbox, must still fit.
 const RESERVE_BYTES: u64 = 2 << 20;
 
-/// A document may hold tokens and passwords.
+/// Permissions of the directory: owner only, because documents may contain tokens and passwords.
 const DIR_MODE: u32 = 0o700;
 
-/// Why pushed configuration cannot be looked at.
+/// Error from opening the store for pushed configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The system refuses.
     #[error(
-        "cannot use {}: {source}; mend that and start again",
+        "cannot use the directory {}: {source}; fix the problem and restart",
         dir.display()
     )]
     Io {
-        /// The directory.
         dir: PathBuf,
-        /// The system's answer.
         source: io::Error,
     },
-    /// Another process holds it.
     #[error(
         "{} is in use by another running process; stop it, or give this one its own node.data_dir", _0.display()
     )]
     InUse(PathBuf),
 }
 
-/// Where a document's assignment was found.
+/// The addresses at which a document's assignment was found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Proven {
     document: Digest,
     addresses: Vec<String>,
 }
 
-/// An assignment's models that are yet to be stored where models are.
+/// The models of an assignment that the model store could not record yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingModels {
-    /// The assignment's.
     pub at: Number,
-    /// As assigned.
     pub models: Vec<ModelAssigned>,
 }
 
-/// The files. One process holds them; it blocks on the disk.
+/// The files of pushed configuration, locked by one process. All methods block on disk I/O.
 #[derive(Debug)]
 pub struct Store {
     dir: PathBuf,
@@ -103,7 +97,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Takes the files below `data_dir`, and makes their directory if it is not there.
+    /// Opens and locks the store in `data_dir`, creating its directory if necessary.
     pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
         let dir = data_dir.join(DIR);
         let failed = |source| StoreError::Io { dir: dir.clone(), source };
@@ -116,7 +110,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Writes; on a full disk once more with the reserve's room.
+    /// Runs `write`. If the disk is full, releases the reserved space and tries once more.
     fn with_room(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         match write() {
             Ok(()) => {
@@ -124,81 +118,81 @@ impl Store {
                 Ok(())
             }
             Err(e) if files::is_full(&e) && fs::remove_file(self.dir.join(RESERVE)).is_ok() => {
-                tracing::warn!("the disk is full: pushed configuration uses the room that was kept for it");
+                tracing::warn!("the disk is full; using the space reserved for pushed configuration");
                 write()
             }
             Err(e) => Err(e),
         }
     }
 
-    /// Without it what is pushed needs room on the disk like everything else: file systems that cannot promise any.
+    /// Creates the reserve file if it is missing. On file systems that cannot preallocate, the store works without a
+    /// reserve.
     fn reserve(&self) {
         let path = self.dir.join(RESERVE);
         if !path.exists()
             && let Err(reason) = files::allocate(&path, RESERVE_BYTES)
         {
-            tracing::debug!(%reason, "no room is kept for pushed configuration");
+            tracing::debug!(%reason, "cannot reserve disk space for pushed configuration");
         }
     }
 
-    /// See [`Slots::write`].
+    /// Writes a document with [`Slots::write`], using the reserved space if the disk is full.
     pub fn write_slot(&self, slot: Slot, number: Number, digest: trial::Digest, document: &[u8]) -> io::Result<()> {
         self.with_room(|| self.slots.write(slot, number, digest, document))
     }
 
-    /// See [`Slots::persist`].
+    /// Writes the trial record with [`Slots::persist`], using the reserved space if the disk is full.
     pub fn persist(&self, record: &Record) -> io::Result<()> {
         self.with_room(|| self.slots.persist(record))
     }
 
-    /// Slots and record.
     pub fn slots(&self) -> &Slots {
         &self.slots
     }
 
-    /// Where it is.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What was taken last; `None`: nothing was, or it cannot be read. Then the trial's record decides what is new.
+    /// Returns the last accepted assignment. If the file is missing or unreadable, returns `None`, and the trial record
+    /// decides which assignments are new.
     pub fn accepted(&self) -> Option<Accepted> {
         let bytes = self.read("accepted", ACCEPTED_BYTES_MAX)?;
         let read = serde_json::from_slice(&bytes);
         read.inspect_err(|_| self.damaged("accepted")).ok()
     }
 
-    /// Keeps what was taken, durably.
+    /// Durably stores the last accepted assignment.
     pub fn keep_accepted(&self, accepted: &Accepted) -> io::Result<()> {
         let bytes = serde_json::to_vec(accepted)?;
         self.with_room(|| files::replace(&self.dir.join("accepted"), &bytes))
     }
 
-    /// The models that wait.
+    /// Returns the assigned models that still have to be passed to the model agent.
     pub fn waiting_models(&self) -> Option<WaitingModels> {
         let bytes = self.read("models", MODELS_BYTES_MAX)?;
         serde_json::from_slice(&bytes).inspect_err(|_| self.damaged("models")).ok()
     }
 
-    /// Keeps them, durably, in place of those before.
+    /// Durably replaces the list of pending models.
     pub fn keep_waiting_models(&self, waiting: &WaitingModels) -> io::Result<()> {
         let bytes = serde_json::to_vec(waiting)?;
         self.with_room(|| files::replace(&self.dir.join("models"), &bytes))
     }
 
-    /// They wait no more. After a power cut they may, which does no harm.
+    /// Removes the list of pending models. The list may reappear after a power cut, which is harmless.
     pub fn forget_waiting_models(&self) -> io::Result<()> {
         fs::remove_file(self.dir.join("models"))
     }
 
-    /// At which addresses the assignment of `document` was found.
+    /// Returns the addresses at which the assignment of `document` was found.
     pub fn proven(&self, document: Digest) -> Vec<Address> {
         let found = self.all_proven().into_iter().find(|proven| proven.document == document);
         let urls = found.map(|proven| proven.addresses).unwrap_or_default();
         urls.iter().filter_map(|url| Address::parse(url).ok()).collect()
     }
 
-    /// Keeps that, durably.
+    /// Durably stores the addresses at which the assignment of `document` was found.
     pub fn keep_proven(&self, document: Digest, addresses: &[Address]) -> io::Result<()> {
         let proven = Proven { document, addresses: addresses.iter().map(ToString::to_string).collect() };
         let mut all = self.all_proven();
@@ -219,18 +213,18 @@ impl Store {
         serde_json::from_slice(&bytes).inspect_err(|_| self.damaged("proven")).unwrap_or_default()
     }
 
-    /// The newest keyring; nobody has verified it.
+    /// Returns the stored keyring without verifying its signature.
     pub fn keyring(&self) -> Option<Envelope> {
         let bytes = self.read("keyring", ENVELOPE_BYTES_MAX)?;
         Envelope::decode(&bytes).inspect_err(|_| self.damaged("keyring")).ok()
     }
 
-    /// Keeps a keyring, durably.
+    /// Durably replaces the stored keyring.
     pub fn keep_keyring(&self, keyring: &Envelope) -> io::Result<()> {
         self.with_room(|| files::replace(&self.dir.join("keyring"), keyring.encode().as_bytes()))
     }
 
-    /// The file's bytes, if it is there and not larger than it may be.
+    /// Reads a file of the store. Returns `None` if it is missing, unreadable or larger than `bytes_max`.
     fn read(&self, name: &str, bytes_max: usize) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
@@ -246,14 +240,14 @@ impl Store {
 
     fn damaged(&self, name: &str) {
         let file = self.dir.join(name);
-        tracing::error!(file = %file.display(), "cannot be read or is damaged: going on without it; look after the disk");
+        tracing::error!(file = %file.display(), "ignoring an unreadable or damaged file of the pushed configuration; check the disk");
     }
 }
 
-/// What is in the files of a gateway that may be running; `None`: nothing was ever pushed to it.
+/// Reads the store without locking it, so the gateway may be running. Returns `None` if the directory does not exist.
 pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, Found)>> {
     let dir = data_dir.join(DIR);
-    // Also says so when the directory may not be read.
+    // Unlike an existence check, this also reports a directory that is not readable.
     match fs::read_dir(&dir) {
         Ok(_) => {}
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -264,7 +258,7 @@ pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, Found)>> {
     Ok(Some((slots, found)))
 }
 
-/// The configuration of `place`. The error is a sentence.
+/// Loads the document at `place` and applies it on top of the local configuration. Errors are single-line messages.
 pub fn load(own: &OwnFile, slots: &Slots, place: &Place) -> Result<(EdgeConfig, Vec<Warning>), String> {
     let Place::Slot { slot, digest } = place else { return Ok((own.alone().clone(), Vec::new())) };
     let bytes = slots.read(*slot, digest).map_err(|e| e.to_string())?;
@@ -273,7 +267,7 @@ pub fn load(own: &OwnFile, slots: &Slots, place: &Place) -> Result<(EdgeConfig, 
     Ok((overlaid.config, overlaid.warnings))
 }
 
-/// Errors come one a line; a report's detail is one line.
+/// Joins multi-line errors into one line, as required for the detail of a report.
 pub fn one_line(text: &str) -> String {
     text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ")
 }
@@ -307,7 +301,7 @@ mod tests {
         assert_eq!(peek(dir.path()).unwrap().unwrap().1.record, Ok(None));
         let mode = fs::metadata(store.dir()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, DIR_MODE, "a document may hold a token");
-        // As the version before wrote it.
+        // The file format of the previous release.
         let before = format!(r#"{{"number":7,"assignment":"{}"}}"#, Digest::of(b"x"));
         fs::write(store.dir().join("accepted"), before).unwrap();
         assert_eq!(store.accepted().map(|accepted| accepted.at()), Some(7.into()));
@@ -347,7 +341,7 @@ mod tests {
         let store = Store::open(dir.path()).unwrap();
         let reserve = store.dir().join(RESERVE);
         assert_eq!(fs::metadata(&reserve).unwrap().len(), RESERVE_BYTES);
-        // As a full disk does as long as the reserve is there.
+        // Simulate a disk that is full until the reserve file is deleted.
         let full = || match reserve.exists() {
             true => Err(io::Error::from(io::ErrorKind::StorageFull)),
             false => Ok(()),
@@ -380,6 +374,6 @@ mod tests {
         let wrong = put("[uplink]\nretry_mux = \"1s\"\n[node]\nid = \"x\"\n");
         let error = load(&own, store.slots(), &wrong).unwrap_err();
         assert!(error.contains("retry_mux") && error.contains("; ") && !error.contains('\n'), "{error}");
-        assert!(load(&own, store.slots(), &place).unwrap_err().contains("another document"));
+        assert!(load(&own, store.slots(), &place).unwrap_err().contains("a different document"));
     }
 }

@@ -20,18 +20,16 @@ struct ControlConnection {
     finishing: Option<(Instant, bool)>,
 }
 
-/// All open connections.
 #[derive(Default)]
 pub struct Connections(Vec<ControlConnection>);
 
 impl Connections {
-    /// Adds a connection.
     pub fn add(&mut self, id: u64, mut connection: Connection) {
         connection.take_entries(MESSAGE_BYTES_MAX);
         self.0.push(ControlConnection { id, connection, finishing: None });
     }
 
-    /// Drops a connection at once.
+    /// Drops a connection immediately, without sending its remaining output.
     pub fn remove(&mut self, id: u64) {
         self.0.retain(|w| w.id != id);
     }
@@ -55,7 +53,7 @@ impl Connections {
         }
     }
 
-    /// When [`Connections::expire`] is due.
+    /// Returns the time at which [`Connections::expire`] must be called next.
     pub fn deadline(&self) -> Option<Instant> {
         self.0.iter().filter_map(|w| w.finishing.map(|(until, _)| until)).min()
     }
@@ -65,7 +63,7 @@ impl Connections {
         self.0.retain(|w| w.finishing.is_none_or(|(until, _)| until > now));
     }
 
-    /// Waits until no connection is being closed any more.
+    /// Waits until all closing connections are closed.
     pub async fn finished(&mut self) {
         std::future::poll_fn(|cx| {
             self.poll_finishing(cx);

@@ -8,10 +8,10 @@ use super::MESSAGE_BYTES_MAX;
 use tidegate_pulsar::wire::entry::Limits;
 use tidegate_pulsar::wire::{Entry, Unreadable};
 
-/// Batches of up to 1000 messages, as the Java client makes them.
+/// Limits for unpacking one entry. The Java client puts up to 1000 messages in a batch.
 const LIMITS: Limits = Limits { bytes: MESSAGE_BYTES_MAX, messages: 1000, metadata_bytes: MESSAGE_BYTES_MAX };
 
-/// An entry that a consumer has received.
+/// A Pulsar entry received by a consumer, unpacked into its messages.
 #[derive(Debug)]
 pub struct Incoming {
     /// Consumer ID and message ID.

@@ -1,5 +1,7 @@
-//! What the link does about everything that happens to it: three parts (inbox, commands, reports), each looked up and
-//! opened by itself, on as few connections as their brokers allow. Inputs come with the time, effects go out. [pure]
+//! State machine of the control link. It takes inputs with the current time and returns effects. [pure]
+//!
+//! The link has three channels: inbox, commands and reports. Each is looked up and opened independently, and channels
+//! on the same broker share a connection.
 
 mod hand;
 mod opening;
@@ -26,90 +28,89 @@ use tidegate_pulsar::wire::{Address, LinkError, Unreadable, requests};
 
 pub use hand::Key;
 
-/// A ping goes out when nothing was heard for this long. The uplink asks after 3 s, because events wait for it; here
-/// every byte of an idle link is one of ours.
+/// Idle time before a ping is sent. The uplink pings after 3 s because events depend on it; here, pings are the only
+/// traffic on an idle link.
 const PING_AFTER: Duration = Duration::from_secs(10);
 
-/// The connection is given up when nothing was heard for this long.
+/// Time without any received bytes after which a connection is considered dead.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// A part that was open for this long begins anew with the shortest wait.
+/// Time that a channel must stay open before its backoff is reset.
 const STEADY_AFTER: Duration = Duration::from_secs(10);
 
-/// One of the three.
+/// One of the control link's three Pulsar clients, each with its own topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The node's desired state: a reader that begins at the newest message.
+    /// A reader of the gateway's desired state, starting at the newest message.
     Inbox,
-    /// Commands for devices: a durable subscription.
+    /// A durable subscription to commands for devices.
     Commands,
-    /// The node's reports: a producer.
+    /// A producer for the gateway's reports.
     Reports,
 }
 
 impl Part {
-    /// All.
     pub const ALL: [Self; 3] = [Self::Inbox, Self::Commands, Self::Reports];
 
-    /// What brokers call it.
+    /// Returns the Pulsar term for this channel's client, for error messages.
     fn what(self) -> &'static str {
         if self == Self::Reports { "producer" } else { "consumer" }
     }
 }
 
-/// What happens.
+/// An event that the link's state machine handles. Connections are identified by number.
 #[derive(Debug)]
 pub enum Input {
-    /// Time has passed.
+    /// The deadline may have passed; see [`LinkCore::deadline`].
     Time,
-    /// A connection is up.
+    /// A connection was established.
     Up(u64),
-    /// A connection could not be made, or is gone.
+    /// A connection failed to open or was lost.
     Lost(u64, LinkError),
-    /// Bytes have come.
+    /// Bytes arrived on a connection, which shows that it is alive.
     Heard(u64),
-    /// A command has come.
+    /// A Pulsar protocol command arrived from the broker.
     Command(u64, Box<BaseCommand>),
-    /// A message has come.
+    /// A topic entry arrived for a consumer.
     Message(u64, Box<Incoming>),
-    /// A report is to be sent; the answer is to be called by this number.
+    /// Send a report. The number identifies it in the later [`Effect::Answer`].
     Report(u64, Vec<u8>),
-    /// Somebody is done with a command: whether it was taken.
+    /// The receiver has finished with a device command: `true` to acknowledge it, `false` to have it redelivered.
     Settled(Key, bool),
-    /// Where the inbox was read is not where this node is assigned anything.
+    /// The inbox at the current address has no assignment for this gateway, so try the next address.
     Elsewhere,
 }
 
-/// What is to be done.
+/// An action that the link's task performs for the state machine.
 #[derive(Debug)]
 pub enum Effect {
-    /// Connect; through a proxy to the broker it names.
+    /// Open a connection. If the address is a proxy, the third field names the target broker.
     Connect(u64, Address, Option<String>),
-    /// Forget a connection.
+    /// Drop a connection immediately.
     Drop(u64),
-    /// Send what is written, then forget the connection.
+    /// Flush a connection's output, then close it.
     Finish(u64),
-    /// Send a command.
+    /// Send a Pulsar protocol command on a connection.
     Send(u64, Box<BaseCommand>),
-    /// Answer a challenge with the token.
+    /// Respond to an authentication challenge with the current token.
     Token(u64),
-    /// Send a message: connection, producer, sequence, payload.
+    /// Publish a message. The fields are connection, producer ID, sequence ID and payload.
     Publish(u64, u64, u64, Vec<u8>),
-    /// What became of a report.
+    /// Return the result of a report to its sender.
     Answer(u64, Result<(), NotSent>),
-    /// Inbox and reports are open.
+    /// The inbox and reports channels are both open now.
     Connected,
-    /// A part is open.
+    /// One channel has been opened.
     Opened(Part),
-    /// Something went wrong; it is tried again. Without a part: all parts of a connection.
+    /// A channel failed and will be retried. `None` means all channels of one connection.
     Failed(Option<Part>, LinkError),
-    /// The newest message of the inbox, and at which of the settings' addresses it was found.
+    /// The newest inbox message, and the configured address at which it was found.
     Inbox(Address, Bytes),
-    /// The inbox found there is empty.
+    /// The inbox at this address is empty.
     Empty(Address),
-    /// A command.
+    /// Pass a device command to the receiver.
     Command(Bytes, Key),
-    /// A message that cannot be handed over.
+    /// A message was skipped because it cannot be unpacked.
     Unfit(Part, Unreadable),
 }
 
@@ -123,18 +124,18 @@ struct Wire {
 
 #[derive(Debug)]
 enum State {
-    /// Not before then.
+    /// Closed until the given time, when the next attempt starts.
     Waiting(Instant),
-    /// On its way to being open.
+    /// The topic lookup or the request to open the channel is in progress.
     Opening(Step),
-    /// Open on this connection, as this consumer or producer.
+    /// Open on connection `wire`, with `id` as its consumer or producer ID.
     Open { wire: u64, id: u64, since: Instant },
 }
 
 #[derive(Debug)]
 struct Slot {
     topic: String,
-    /// Where it was looked up last.
+    /// The service address used for the most recent lookup.
     service: Option<Address>,
     state: State,
     backoff: Backoff,
@@ -147,32 +148,32 @@ struct Sent {
     at: Instant,
 }
 
-/// The state of one link with one set of settings.
+/// State of the control link for one set of [`Settings`].
 #[derive(Debug)]
 pub struct Core {
     settings: Settings,
-    /// Counts attempts: which address is next.
+    /// Attempt counter, which selects the next address to try.
     turn: usize,
     wires: Vec<Wire>,
     slots: [Slot; 3],
-    /// The last number given to a connection, consumer, producer or request.
+    /// The last ID given to a connection, consumer, producer or request.
     last_number: u64,
     jitter: Jitter,
     connected: bool,
     last_error: Option<String>,
     hand: Hand,
-    /// An inbox message that cannot be handed over: it is not fetched again.
+    /// An unreadable inbox message that is not fetched again.
     passed: Option<Key>,
     search: Search,
     sent: VecDeque<Sent>,
-    /// The last sequence of the producer.
+    /// The last sequence ID sent by the report producer.
     last_seq: u64,
-    /// Distinguishes the readers of one process' life from those of another.
+    /// Random value that makes reader names unique across process restarts.
     seed: u64,
 }
 
 impl Core {
-    /// Nothing is open, everything is due. `seed` is random.
+    /// Creates a link whose channels are all due to open immediately. `seed` must be random.
     pub fn new(settings: Settings, seed: u64, now: Instant) -> Self {
         let (tenant, node) = (&settings.tenant, &settings.node);
         let slot = |topic| Slot { topic, service: None, state: State::Waiting(now), backoff: Backoff::default() };
@@ -199,22 +200,21 @@ impl Core {
         }
     }
 
-    /// Its settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Whether inbox and reports are open.
+    /// Returns whether both the inbox and the reports channel are open.
     pub fn is_connected(&self) -> bool {
         self.connected
     }
 
-    /// Reports without a receipt.
+    /// Returns the number of reports that have no receipt yet.
     pub fn in_flight(&self) -> usize {
         self.sent.len()
     }
 
-    /// Takes what happened, and all that is due.
+    /// Handles `input` and all timers that are due, appending the effects to `out`.
     pub fn handle(&mut self, input: Input, now: Instant, out: &mut Vec<Effect>) {
         match input {
             Input::Time => {}
@@ -235,7 +235,7 @@ impl Core {
         self.tidy(out);
     }
 
-    /// When [`Input::Time`] is due.
+    /// Returns the time at which [`Input::Time`] must be passed next.
     pub fn deadline(&self) -> Option<Instant> {
         let wires = self.wires.iter().filter(|w| w.up);
         let wires = wires.map(|w| w.keep_alive.deadline(PING_AFTER, SILENCE_MAX));
@@ -248,13 +248,13 @@ impl Core {
         wires.chain(slots).chain(receipt).chain(self.hand.deadline()).chain(self.search.deadline()).min()
     }
 
-    /// The end of these settings: everything is closed, so that its names are free at once.
+    /// Closes all channels and connections, so that the broker releases their consumer and producer names immediately.
     pub fn close(&mut self, out: &mut Vec<Effect>) {
         for part in Part::ALL {
             self.give_back(part, out);
         }
         out.extend(self.wires.drain(..).map(|w| if w.up { Effect::Finish(w.id) } else { Effect::Drop(w.id) }));
-        self.unsent(&NotSent::Down("its settings have changed, or the process stops".to_owned()), out);
+        self.unsent(&NotSent::Down("the link settings changed, or the process is stopping".to_owned()), out);
     }
 
     fn pass_time(&mut self, now: Instant, out: &mut Vec<Effect>) {
@@ -301,7 +301,7 @@ impl Core {
         }
     }
 
-    /// Closes connections that no part uses, and says when the link is connected.
+    /// Closes connections that no channel uses, and emits [`Effect::Connected`] when the link has come up.
     fn tidy(&mut self, out: &mut Vec<Effect>) {
         let used: Vec<u64> = self.slots.iter().filter_map(|s| s.state.wire()).collect();
         self.wires.retain(|wire| {
@@ -341,7 +341,8 @@ impl Core {
             if slot.state.wire() != Some(wire) {
                 continue;
             }
-            // Each attempt begins with a lookup: brokers that are left would hear of it from thousands of gateways.
+            // Back off if a lookup led to the failed broker. Each attempt starts with a lookup, and thousands of
+            // gateways would overload the remaining brokers.
             let was_sent_there = matches!(&slot.state, State::Opening(step) if step.was_sent_to(&place));
             slot.rest(now);
             slot.state = State::Waiting(if was_sent_there { now + slot.backoff.after_failure(random) } else { soon });
@@ -351,8 +352,8 @@ impl Core {
         out.push(Effect::Failed(None, error));
     }
 
-    /// Leaves the address where the inbox was read for the next one, after a while. Without another one it stays: what is
-    /// missing may still come.
+    /// Switches to the next configured address after a random delay. With only one address the link stays connected,
+    /// because the assignment may still arrive.
     fn elsewhere(&mut self, now: Instant, out: &mut Vec<Effect>) {
         let Some(service) = self.slot(Part::Inbox).service.clone() else { return };
         let at = self.settings.addresses.iter().position(|address| *address == service);
@@ -370,13 +371,13 @@ impl Core {
         out.push(Effect::Failed(None, error));
     }
 
-    /// Begins again with `part` alone, after a while.
+    /// Closes `part` at the broker and schedules a retry, leaving the other channels open.
     fn fail(&mut self, part: Part, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
         self.give_back(part, out);
         self.fall(part, error, now, out);
     }
 
-    /// The same, when nothing of it is open at the broker.
+    /// Schedules a retry of `part`, which must already be closed at the broker.
     fn fall(&mut self, part: Part, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
         let random = self.jitter.bits();
         let slot = self.slot_mut(part);
@@ -388,7 +389,7 @@ impl Core {
         out.push(Effect::Failed(Some(part), error));
     }
 
-    /// Closes at the broker what it may have of `part`.
+    /// Asks the broker to close the consumer or producer of `part`, if it may exist.
     fn give_back(&mut self, part: Part, out: &mut Vec<Effect>) {
         let at_broker = match &self.slot(part).state {
             State::Open { wire, id, .. } => Some((*wire, *id)),
@@ -443,7 +444,7 @@ impl Core {
         }
     }
 
-    /// The broker closed a consumer or producer; all have numbers of their own.
+    /// Handles the broker closing a consumer or producer. IDs are unique across both kinds.
     fn closed(&mut self, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
         for part in Part::ALL {
             let open = match &self.slot(part).state {
@@ -479,7 +480,7 @@ impl Core {
 }
 
 impl Slot {
-    /// Who was open for long begins anew with the shortest wait.
+    /// Resets the backoff if the channel has been open for at least [`STEADY_AFTER`].
     fn rest(&mut self, now: Instant) {
         if let State::Open { since, .. } = self.state
             && now.saturating_duration_since(since) >= STEADY_AFTER

@@ -1,4 +1,4 @@
-//! What the control link counts. All links of a process share these.
+//! Prometheus metrics shared by all control links of a process.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -7,13 +7,11 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use tidegate_common::observe::metrics::family;
 
-/// Label of a message's kind.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Kind {
     kind: &'static str,
 }
 
-/// Label of an error.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Class {
     class: &'static str,
@@ -22,13 +20,13 @@ struct Class {
 tidegate_common::metrics! {
     /// Metrics of all control links. Clones share their values.
     pub struct Meters {
-        pub(super) connected: Gauge = "control_connected", "Control links that are connected";
+        pub(super) connected: Gauge = "control_connected", "Number of connected control links";
         messages: Family<Kind, Counter> = "control_messages",
-            "Messages from the cloud, by kind, repetitions included",
+            "Messages received from the cloud, by kind, including redeliveries",
             family(["inbox", "command", "unfit"].map(|kind| Kind { kind }));
-        reports: Family<Kind, Counter> = "control_reports", "Reports to the cloud, by what became of them",
+        reports: Family<Kind, Counter> = "control_reports", "Reports to the cloud, by result",
             family(["sent", "failed"].map(|kind| Kind { kind }));
-        errors: Family<Class, Counter> = "control_errors", "Times the control link failed, by class";
+        errors: Family<Class, Counter> = "control_errors", "Control link failures, by error class";
     }
 }
 
@@ -43,7 +41,6 @@ impl Meters {
         self.reports.get_or_create(&Kind { kind }).inc();
     }
 
-    /// Counts an error.
     pub(super) fn error(&self, class: &'static str) {
         self.errors.get_or_create(&Class { class }).inc();
     }

@@ -1,6 +1,8 @@
-//! The edge's control link: the node's inbox and its commands down, its reports up, over one connection to Pulsar of its
-//! own with the uplink's settings. It has no state that must survive: the newest inbox message is read again at every
-//! connection, a command until it is taken, a report until its sender has heard of the receipt.
+//! The control link: receives the gateway's inbox and device commands, and sends its reports. It uses the uplink's
+//! settings, but its own Pulsar connection.
+//!
+//! The link has no durable state. The newest inbox message is read again on every connection, a command is redelivered
+//! until it is acknowledged, and callers repeat a report until they get its receipt.
 
 mod connections;
 mod content;
@@ -25,45 +27,45 @@ use tidegate_pulsar::wire::{Address, Connector, LinkError};
 
 pub use meters::Meters;
 
-/// Largest message taken, as it is sent and after decompression; larger ones are refused without being held.
+/// Maximum size of a received message, both before and after decompression. Larger messages are rejected without being
+/// buffered.
 pub const MESSAGE_BYTES_MAX: usize = tidegate_fleet::artefact::MESSAGE_BYTES_MAX;
 
-/// Command messages handed over and not yet acknowledged; the broker sends no more than these.
+/// Maximum number of unacknowledged command messages. Flow control keeps the broker from sending more.
 pub const COMMANDS_MAX: usize = 16;
 
-/// Reports without a receipt; callers repeat those that find no room.
+/// Maximum number of reports waiting for a receipt. Further reports fail, and their callers retry them.
 pub const REPORTS_MAX: usize = 16;
 
-/// Time for Pulsar to confirm a report: a broker that lives needs milliseconds, one that writes to slow disks seconds.
+/// Time limit for Pulsar to confirm a report. A healthy broker needs milliseconds, or seconds with slow disks.
 pub const RECEIPT_MAX: Duration = Duration::from_secs(15);
 
-/// Longest wait of this link between two attempts to connect, whatever `uplink.retry_max` says: events may wait for an
-/// hour, the configuration that mends that may not.
+/// Upper bound on the reconnect delay, regardless of `uplink.retry_max`. Events can wait for an hour, but a
+/// configuration that fixes the problem cannot.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// Longest time that one address gets, whatever `uplink.connect_timeout` says: the next one may be the right one.
+/// Upper bound on the connect timeout per address, regardless of `uplink.connect_timeout`, so that the next address is
+/// tried soon.
 const CONNECT_MAX: Duration = Duration::from_secs(30);
 
-/// Where to connect, and as whom.
+/// Pulsar addresses, credentials and names that the control link connects with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Brokers or proxies of one cluster, tried in turn. At least one.
+    /// Brokers or proxies of one cluster, tried in order. Never empty.
     pub addresses: Vec<Address>,
-    /// Token, authorities, time to connect.
+    /// Credentials, CA certificates and connect timeout.
     pub connector: Connector,
-    /// Pulsar tenant.
     pub tenant: String,
-    /// This node.
     pub node: String,
-    /// The outbox's life; part of the producer's name, so that a copied disk is found out.
+    /// Random ID of the outbox. It is part of the producer name, so that a cloned disk is detected.
     pub incarnation: String,
-    /// Longest wait between two attempts to connect.
+    /// Maximum delay between two connection attempts.
     pub retry_max: Duration,
 }
 
 impl Settings {
-    /// Those of `[uplink]` for its cluster number `cluster`; `None` when it names no Pulsar. The error names a URL that cannot
-    /// be read.
+    /// Builds the settings for cluster number `cluster` of `[uplink]`. Returns `None` if no Pulsar address is
+    /// configured, and fails if a URL is invalid.
     pub fn of(config: &EdgeConfig, cluster: usize, incarnation: &str) -> Result<Option<Self>, LinkError> {
         let uplink = &config.uplink;
         let urls = uplink.clusters().into_iter().nth(cluster).map(|cluster| cluster.urls).unwrap_or_default();
@@ -84,71 +86,68 @@ impl Settings {
         }))
     }
 
-    /// Name of the reports' producer. Nobody else of this name may send meanwhile.
+    /// Returns the name of the report producer. Only one producer with this name can be connected at a time.
     fn producer(&self) -> String {
         format!("{}.{}.reports", self.node, self.incarnation)
     }
 }
 
-/// What the link has to say. The newest state and the newest inbox message replace older ones that nobody has fetched.
+/// An event from the control link. A newer state or inbox message replaces an older one that has not been received yet.
+///
+/// `generation` is the value most recently passed to [`Link::set`].
 #[derive(Debug)]
 pub enum Heard {
-    /// The inbox is subscribed and reports can be sent, with the settings of `generation`.
+    /// The inbox is subscribed and reports can be sent.
     Connected {
-        /// As given to [`Link::set`].
         generation: u64,
     },
-    /// That is over, or an attempt failed. The same reason is not repeated.
+    /// The connection was lost, or an attempt failed. Consecutive failures with the same reason are reported once.
     Disconnected {
-        /// As given to [`Link::set`].
         generation: u64,
-        /// In words, and what to do.
+        /// Human-readable cause and remedy.
         why: String,
     },
-    /// The newest message of the inbox. The same one comes again at every connection.
+    /// The newest inbox message. It is delivered again on every connection.
     Inbox {
-        /// The settings it was read with.
         generation: u64,
-        /// At which of their addresses.
+        /// The configured address at which the message was read.
         at: Address,
-        /// As the cloud sent it; nothing of it is verified.
+        /// The raw message, not yet verified.
         bytes: Bytes,
     },
-    /// The inbox has no message.
+    /// The inbox at this address contains no message.
     Empty {
-        /// The settings it was read with.
         generation: u64,
-        /// At which of their addresses.
         at: Address,
     },
-    /// A command. It comes again at every connection until it is taken.
+    /// A device command. It is redelivered on every connection until it is acknowledged.
     Command {
-        /// As the cloud sent it; nothing of it is verified.
+        /// The raw message, not yet verified.
         bytes: Bytes,
-        /// Acknowledges it.
+        /// Handle for acknowledging the command.
         taken: Taken,
     },
-    /// A message that cannot be handed over: too large, damaged, or not sent as the cloud sends.
+    /// A message was skipped because it is too large, corrupt or in an unsupported format.
     Unfit {
-        /// The settings it was read with.
         generation: u64,
-        /// A code for machines.
+        /// Machine-readable reason code.
         reason: &'static str,
-        /// For people.
+        /// Human-readable explanation.
         detail: String,
     },
 }
 
-/// The right to acknowledge a command. Dropped without [`Taken::done`], the command comes again after a while.
+/// Handle for acknowledging a command. If it is dropped without calling [`CommandAck::done`], the command is
+/// redelivered later.
 pub struct Taken(Option<Box<dyn FnOnce(bool) + Send>>);
 
 impl Taken {
-    /// Calls `tell` once, with whether the command was taken.
+    /// Creates a handle that calls `tell` exactly once: with `true` if acknowledged, with `false` if dropped.
     pub fn new(tell: impl FnOnce(bool) + Send + 'static) -> Self {
         Self(Some(Box::new(tell)))
     }
 
-    /// The command is in the journal: Pulsar may forget it.
+    /// Acknowledges the command to Pulsar. Call this once the command is in the journal.
     pub fn done(mut self) {
         self.tell(true);
     }
@@ -168,55 +167,50 @@ impl Drop for Taken {
 
 impl std::fmt::Debug for Taken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Taken")
+        f.write_str("CommandAck")
     }
 }
 
-/// Why a report is not known to be stored. Its caller repeats it; the cloud knows repetitions.
+/// Error from sending a report, which may or may not have been stored. Callers retry, and the cloud ignores duplicates.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotSent {
-    /// There is no Pulsar to send to.
     #[error("no uplink is configured (uplink.pulsar)")]
     Off,
-    /// The link is down.
     #[error("the control link is down: {0}")]
     Down(String),
-    /// The broker refused it.
+    /// The broker rejected the report.
     #[error("{0}")]
     Refused(String),
-    /// No receipt in time.
-    #[error("Pulsar has not confirmed the report within {} s", RECEIPT_MAX.as_secs())]
+    #[error("Pulsar did not confirm the report within {} s", RECEIPT_MAX.as_secs())]
     NoReceipt,
-    /// Too many wait already.
-    #[error("{REPORTS_MAX} reports already wait for Pulsar's confirmation")]
+    #[error("{REPORTS_MAX} reports are already waiting for a receipt from Pulsar")]
     Busy,
-    /// It will never fit.
-    #[error("the report has {0} bytes; at most {REPORT_BYTES_MAX} are sent")]
+    #[error("the report has {0} bytes, the limit is {REPORT_BYTES_MAX}")]
     TooLarge(usize),
-    /// Nobody would count it.
-    #[error("the gateway has no key to sign it with (report.key); look after the disk")]
+    #[error("the gateway has no key to sign the report with (report.key); check the disk")]
     Unsigned,
-    /// The process stops.
     #[error("the control link has stopped")]
     Stopped,
 }
 
-/// A report on its way to the task, and the way back.
+/// A report passed to the link's task, with the channel for its result.
 struct Order {
     bytes: Vec<u8>,
     answer: oneshot::Sender<Result<(), NotSent>>,
 }
 
-/// What [`Link::set`] wants.
+/// The settings that the link should use, as last passed to [`Link::set`].
 #[derive(Clone, Debug, Default)]
 struct Wanted {
     settings: Option<Settings>,
     generation: u64,
-    /// Grows when another address is wanted.
+    /// Incremented by each call to [`Link::try_next_address`].
     moves: u64,
 }
 
-/// The link. Cheap to clone; its task ends when all clones are gone, when nobody listens, or when the tasks stop.
+/// Handle to the control link. Cheap to clone.
+///
+/// The link's task ends when all handles or the event receiver are dropped, or when its task group stops.
 #[derive(Clone)]
 pub struct Link {
     wanted: Arc<watch::Sender<Wanted>>,
@@ -226,11 +220,11 @@ pub struct Link {
 }
 
 impl Link {
-    /// Starts the link's task; nothing is connected until [`Link::set`].
+    /// Spawns the link's task. It does not connect until [`Link::set`] is called.
     pub fn start(tasks: &Tasks, clock: Clock, meters: Meters) -> (Self, mpsc::Receiver<Heard>) {
         let (wanted, wants) = watch::channel(Wanted::default());
         let (reports, orders) = mpsc::channel(REPORTS_MAX);
-        // One is fetched while the next is ready; what is newer replaces what waits behind them.
+        // Capacity 1 keeps the next event ready. Later events wait in `Pending`, where newer ones replace older ones.
         let (heard, hears) = mpsc::channel(1);
         let status = Status::default();
         let stop = tasks.stopping().clone();
@@ -238,29 +232,31 @@ impl Link {
         (Self { wanted: Arc::new(wanted), reports, status, key: Arc::default() }, hears)
     }
 
-    /// Uses `settings` from now on (`None`: none), as `generation`. With other settings than before the old connection is
-    /// closed first; with the same it is kept, and said to be connected in the new generation when it is.
+    /// Switches the link to `settings`, or turns it off for `None`. Later events carry `generation`.
+    ///
+    /// If the settings changed, the old connection is closed first. Otherwise it is kept, and reported as connected
+    /// under the new generation.
     pub fn set(&self, settings: Option<Settings>, generation: u64) {
         self.wanted.send_modify(|wanted| (wanted.settings, wanted.generation) = (settings, generation));
     }
 
-    /// Where the inbox was read nothing is assigned to this node: another one of the addresses is tried, if there is one.
+    /// Tries the next configured address, if there is one. Call this when the current inbox has no assignment for this
+    /// gateway.
     pub fn elsewhere(&self) {
         self.wanted.send_modify(|wanted| wanted.moves = wanted.moves.wrapping_add(1));
     }
 
-    /// Whether reports are signed.
     pub fn signs(&self) -> bool {
         self.key.get().is_some()
     }
 
-    /// Reports are signed with `key` from now on, and with no other one.
+    /// Sets the key that signs reports. Only the first call has an effect.
     pub fn sign_with(&self, key: SecretKey) {
         let _ = self.key.set(key);
     }
 
-    /// Sends `report` and waits for Pulsar's receipt, at most [`RECEIPT_MAX`]; fails at once while the link is down.
-    /// Dropped half-way it may still be sent.
+    /// Sends `report` and waits up to [`RECEIPT_MAX`] for Pulsar's receipt. Fails immediately while the link is down.
+    /// If the future is dropped, the report may still be sent.
     pub async fn report(&self, report: &NodeReport) -> Result<(), NotSent> {
         let bytes = report.message(self.key.get());
         if bytes.len() > REPORT_BYTES_MAX {
@@ -274,13 +270,12 @@ impl Link {
         answered.await.unwrap_or(Err(NotSent::Stopped))
     }
 
-    /// For the status page.
     pub fn status(&self) -> LinkStatus {
         self.status.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// What the task last wrote of itself.
+/// Link status, written by the task and read through [`Link::status`].
 #[derive(Clone, Default)]
 struct Status(Arc<Mutex<LinkStatus>>);
 

@@ -1,4 +1,5 @@
-//! What was heard and is not fetched yet: of states, inbox messages and refusals the newest alone. [pure]
+//! Buffers link events until they are received. Only the newest state, inbox message and unreadable message are
+//! kept. [pure]
 
 use std::collections::VecDeque;
 
@@ -7,44 +8,40 @@ use bytes::Bytes;
 use super::{Heard, Taken};
 use tidegate_pulsar::wire::{Address, Unreadable};
 
-/// At most one of each, and the commands that the core counts.
+/// Undelivered link events: at most one of each kind, plus the commands, whose number the state machine limits.
 #[derive(Debug, Default)]
 pub struct Pending {
-    /// Connected, or why not.
+    /// `Ok` if the link is connected, otherwise the reason why it is down.
     state: Option<Result<(), String>>,
-    /// Where it was found; without bytes it is empty.
+    /// The address at which the inbox was read, and its newest message (`None` if it is empty).
     inbox: Option<(Address, Option<Bytes>)>,
     unfit: Option<Unreadable>,
     commands: VecDeque<(Bytes, Taken)>,
 }
 
 impl Pending {
-    /// The link is connected, or why it is not.
     pub fn state(&mut self, state: Result<(), String>) {
         self.state = Some(state);
     }
 
-    /// A newer inbox message, or that there is none.
+    /// Replaces the buffered inbox message. `None` means that the inbox is empty.
     pub fn inbox(&mut self, at: Address, bytes: Option<Bytes>) {
         (self.inbox, self.unfit) = (Some((at, bytes)), None);
     }
 
-    /// A message that cannot be handed over.
     pub fn unfit(&mut self, unfit: Unreadable) {
         self.unfit = Some(unfit);
     }
 
-    /// One more command.
     pub fn command(&mut self, bytes: Bytes, taken: Taken) {
         self.commands.push_back((bytes, taken));
     }
 
-    /// Whether there is nothing.
     pub fn is_empty(&self) -> bool {
         self.state.is_none() && self.inbox.is_none() && self.unfit.is_none() && self.commands.is_empty()
     }
 
-    /// The next to be told.
+    /// Removes and returns the next event, in this order: state, inbox, unreadable message, commands.
     pub fn next(&mut self, generation: u64) -> Option<Heard> {
         if let Some(state) = self.state.take() {
             return Some(match state {
@@ -61,7 +58,7 @@ impl Pending {
             return Some(Heard::Unfit { generation, reason: unfit.reason(), detail: unfit.to_string() });
         }
         let (bytes, taken) = self.commands.pop_front()?;
-        // Without this a burst would leave its room behind for ever.
+        // Free the queue's buffer, which would otherwise keep the capacity of the largest burst.
         if self.commands.is_empty() {
             self.commands = VecDeque::new();
         }

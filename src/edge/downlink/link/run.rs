@@ -1,4 +1,4 @@
-//! The link's task: carries what happens to the core, and does what the core says.
+//! The control link's task: performs the I/O, passes inputs to the state machine, and executes its effects.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -25,14 +25,14 @@ use tidegate_pulsar::wire::connection::{Event, auth_response};
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::{Connection, Frame, LinkError};
 
-/// The ends of the channels that the task holds.
+/// The task's ends of the channels to [`Link`](super::Link) and its event receiver.
 pub(super) struct Ends {
     pub wants: watch::Receiver<Wanted>,
     pub orders: mpsc::Receiver<Order>,
     pub heard: mpsc::Sender<Heard>,
 }
 
-/// Work that takes its time, for a connection.
+/// Result of a slow operation for a connection: connecting, or loading a token.
 enum Done {
     Connected(Result<Connection, LinkError>),
     Token(Result<Box<BaseCommand>, LinkError>),
@@ -40,29 +40,29 @@ enum Done {
 
 type Chore = BoxFuture<'static, (u64, Done)>;
 
-/// Which core a command came through, which one it is, and whether it was taken.
+/// A finished command: the epoch of the state machine that delivered it, its position, and whether to acknowledge it.
 type Settled = (u64, Key, bool);
 
-/// Most failures whose repetition is not logged: each part's own, for a few brokers.
+/// Number of recent errors remembered to suppress repeated log lines: one per channel for a few brokers.
 const SAID_MAX: usize = 16;
 
 struct Task {
     core: Option<Core>,
-    /// Counts cores.
+    /// Incremented whenever `core` is replaced, so that acknowledgments for an earlier one are ignored.
     epoch: u64,
     generation: u64,
-    /// See [`Wanted::moves`].
+    /// The last seen value of [`LinkTarget::address_changes`].
     moves: u64,
     wires: Connections,
     chores: FuturesUnordered<Chore>,
     pending: Pending,
-    /// The failure that was told last.
+    /// The last failure that was reported as an event.
     told: Option<String>,
-    /// What was logged since the part was open, at most [`SAID_MAX`].
+    /// Errors logged since their channel was last open, at most [`LOGGED_MAX`].
     said: VecDeque<(Option<Part>, String)>,
     answers: BTreeMap<u64, oneshot::Sender<Result<(), NotSent>>>,
     last_report: u64,
-    /// Not bounded here: each command in hand sends once.
+    /// Unbounded, but each unacknowledged command sends only once, and their number is limited.
     settle: mpsc::UnboundedSender<Settled>,
     effects: Vec<Effect>,
     status: Status,
@@ -70,7 +70,7 @@ struct Task {
     meters: Meters,
 }
 
-/// Runs until `stop`, or until nobody holds the other ends.
+/// Runs the link until `stop` is canceled or the other ends of its channels are dropped.
 pub(super) async fn run(
     mut ends: Ends,
     status: Status,
@@ -160,7 +160,7 @@ impl Task {
         let before = core.is_connected();
         core.handle(input, Instant::now(), &mut self.effects);
         let mut failed = None;
-        // Effects lead to no inputs: one pass is all.
+        // Effects produce no immediate inputs, so one pass is enough.
         for effect in std::mem::take(&mut self.effects) {
             if let Effect::Failed(part, error) = effect {
                 let text = self.failed(part, &error);
@@ -226,7 +226,7 @@ impl Task {
                 self.meters.message("command");
                 let (settle, epoch) = (self.settle.clone(), self.epoch);
                 let taken = Taken::new(move |taken| {
-                    // The task may have ended; then the command comes again at the next start.
+                    // If the task has ended, the command is redelivered after the next start.
                     let _ = settle.send((epoch, key, taken));
                 });
                 self.pending.command(bytes, taken);
@@ -234,10 +234,10 @@ impl Task {
             Effect::Unfit(part, unfit) => {
                 self.meters.message("unfit");
                 let reason = unfit.reason();
-                tracing::warn!(?part, reason, "a message of the cloud cannot be taken and is passed over: {unfit}");
+                tracing::warn!(?part, reason, "skipping an unreadable message from the cloud: {unfit}");
                 self.pending.unfit(unfit);
             }
-            // Taken out before.
+            // Already handled in `handle`.
             Effect::Failed(..) => {}
         }
     }
@@ -268,7 +268,7 @@ impl Task {
             CommandSend { producer_id: producer, sequence_id: seq, num_messages: Some(1), ..CommandSend::default() };
         self.wires.write(wire, |out| {
             frame::message(out, send, |out| {
-                // BytesMut grows, so there is always room.
+                // Encoding cannot fail, because `BytesMut` grows as needed.
                 let _ = metadata.encode(out);
                 bytes
             });
@@ -291,7 +291,7 @@ impl Task {
             Err(_) => self.meters.report("failed"),
         };
         if let Some(answer) = self.answers.remove(&number) {
-            // Its caller may have given up.
+            // The caller may have stopped waiting.
             let _ = answer.send(outcome);
         }
     }
@@ -302,7 +302,7 @@ impl Task {
         if wanted.settings.as_ref() == self.core.as_ref().map(Core::settings) {
             match &self.core {
                 Some(core) if core.is_connected() => self.pending.state(Ok(())),
-                // Whoever asks anew is told anew.
+                // Report the next failure again for the new generation.
                 Some(_) => self.told = None,
                 None => self.pending.state(Err(NotSent::Off.to_string())),
             }
@@ -326,7 +326,7 @@ impl Task {
         self.handle(Input::Time);
     }
 
-    /// Ends what there is, in order, within [`FINISH_MAX`].
+    /// Closes all channels and connections gracefully, taking at most [`FINISH_MAX`].
     async fn close(&mut self) {
         self.epoch += 1;
         (self.pending, self.told) = (Pending::default(), None);
@@ -338,7 +338,7 @@ impl Task {
         let mut effects = Vec::new();
         core.close(&mut effects);
         effects.into_iter().for_each(|effect| self.apply(effect));
-        // A broker that does not answer finds out by itself.
+        // An unresponsive broker detects the closed connection on its own.
         let _ = timeout(FINISH_MAX, self.wires.finished()).await;
         (self.wires, self.chores) = (Connections::default(), FuturesUnordered::new());
         self.status.update(|s| (s.in_flight, s.warning) = (0, None));
@@ -348,7 +348,7 @@ impl Task {
     fn state(&self, state: LinkState) {
         let now = self.clock.unix_ms();
         self.status.update(|s| {
-            // Attempts that fail one after the other are one outage, not many.
+            // Consecutive failed attempts count as one outage.
             let waits = |s| matches!(s, LinkState::Down | LinkState::Connecting);
             if s.state != state && !(waits(s.state) && waits(state) && s.since_ms != 0) {
                 s.since_ms = now;
@@ -357,8 +357,10 @@ impl Task {
         });
     }
 
-    /// Tells the operator what is wrong. The same error again and again is one line in the log.
-    /// A broker without our namespaces fails each part with words of its own, in turn, for as long as it stays so.
+    /// Records an error in the status and the metrics, and logs it unless it is a repeat.
+    ///
+    /// Several errors are remembered, because a broker without Tidegate's namespaces keeps failing each channel in turn
+    /// with a different message.
     fn failed(&mut self, part: Option<Part>, error: &LinkError) -> String {
         let (text, now, class) = (error.to_string(), self.clock.unix_ms(), error.class());
         self.meters.error(class);
@@ -372,13 +374,13 @@ impl Task {
             s.last_error = Some(text.clone());
             s.last_error_ms = Some(now);
             if part == Some(Part::Commands) {
-                s.warning = Some(format!("no commands are received: {text}"));
+                s.warning = Some(format!("cannot receive device commands: {text}"));
             }
         });
         if repeated {
-            tracing::debug!(?part, class, "control link: {text}");
+            tracing::debug!(?part, class, "control link failed again: {text}");
         } else {
-            tracing::warn!(?part, class, "control link: {text}; trying again");
+            tracing::warn!(?part, class, "control link failed and will retry: {text}");
         }
         text
     }

@@ -1,31 +1,33 @@
-//! What is committed has lost its link for long: other settings are looked at, and it is taken back when they reach the
-//! cluster that assigns to this gateway. [pure]
+//! Handles a committed document that has lost Pulsar for a long time: tries earlier settings, and falls back to them if
+//! they reach the cloud. [pure]
 //!
-//! A trial proves a moment: an address is given up later, a token expires, an authority is replaced. So while a committed
-//! document runs, the time without a connection is counted, over restarts too. After [`Policy::away_ms`] the control link
-//! alone ([`Action::Look`]) uses the settings of the document before and then of the gateway's own file, for the confirm
-//! time each; everything else goes on as it is. Only a Pulsar whose inbox has an assignment that is not older than what
-//! was decided counts as reached. When none is, the next look comes after twice the time, at most [`AWAY_MS_MAX`].
+//! A trial only proves that a configuration worked at that moment. Later, an address may be retired, a token may
+//! expire, or a CA certificate may be replaced. The time without a connection is therefore counted while a committed
+//! document runs, across restarts. After [`TrialPolicy::lost_after_ms`], only the control link
+//! ([`Action::TryFallbackLink`]) tries the settings of the previous document and then of the local configuration, each
+//! for the trial timeout. Everything else keeps running unchanged. A cluster counts as reached only if its inbox has an
+//! assignment at least as new as the last decided one. If none is reached, the next attempt follows after twice the
+//! time, up to [`AWAY_MS_MAX`].
 //!
-//! **What runs then.** What was reached is committed in place of what was not, with the number that it had, and that is
-//! reported as [`Outcome::Fallback`]: events arrive again at once, and the gateway does not go back by itself to what had
-//! been silent for an hour or more. What was taken back can be assigned anew, and is looked at like any other when the
-//! link is lost again. A newer assignment in the inbox that was reached is tried as usual.
+//! **After a fallback.** The configuration that reached the cloud is committed under its old number, and
+//! [`Outcome::Fallback`] is reported. Events flow again immediately, and the gateway does not return on its own to
+//! settings that failed for an hour or more. The replaced document can be assigned again, and becomes a fallback
+//! candidate if the link is lost again. A newer assignment in the inbox that was reached goes on trial as usual.
 //!
-//! [`Policy::away_ms`]: super::Policy::away_ms
-//! [`Action::Look`]: super::Action::Look
+//! [`TrialPolicy::lost_after_ms`]: super::TrialPolicy::lost_after_ms
+//! [`Action::TryFallbackLink`]: super::Action::TryFallbackLink
 
 use super::machine::{Machine, Phase, doubled};
 use super::record::{Config, Failure, Outcome, Place, Reason, Record};
 use super::{Action, Millis, Number};
 
-/// Longest time between two looks.
+/// Maximum interval between two attempts with fallback settings.
 pub const AWAY_MS_MAX: Millis = 24 * 3_600_000;
 
-/// Largest time that one step counts as without a connection: while the machine was suspended nobody looked for one.
+/// Maximum time that one step adds to the offline time, because nothing could connect while the machine was suspended.
 const STEP_MS_MAX: Millis = 60_000;
 
-/// The link looks elsewhere.
+/// A running attempt to reach the cloud with the settings of another configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Look {
     pub generation: u64,
@@ -33,25 +35,25 @@ pub(super) struct Look {
     until: Millis,
 }
 
-/// The time without a connection.
+/// Tracks how long the committed configuration has been without a connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Away {
-    /// Up to here the record counts it.
+    /// Time up to which the record includes the offline time.
     stepped: Millis,
-    /// What of it is on disk.
+    /// The offline time that was last written to disk.
     saved_ms: Millis,
     pub look: Option<Look>,
 }
 
 impl Away {
-    /// As a start finds it.
     pub fn new(record: &Record) -> Self {
         Self { saved_ms: record.away_ms, ..Self::default() }
     }
 }
 
 impl Machine {
-    /// Whether what runs could be taken back for being without a link.
+    /// Returns whether the running configuration is a committed document, which a lost link could replace with a
+    /// fallback.
     fn could_be_away(&self) -> bool {
         matches!(self.phase, Phase::Idle | Phase::Waiting { .. })
             && self.record.committed.place != Place::Local
@@ -60,12 +62,12 @@ impl Machine {
             && !self.running.candidate
     }
 
-    /// The time after which the link looks elsewhere.
+    /// Returns the offline time after which the next fallback attempt starts.
     fn away_max(&self) -> Millis {
         doubled(self.policy.away_ms, u32::from(self.record.looks), AWAY_MS_MAX.max(self.policy.away_ms))
     }
 
-    /// Counts the time without a connection, and saves it four times in what is waited for.
+    /// Adds up the offline time, and saves it four times per fallback delay.
     pub(super) fn count_away(&mut self, now: Millis) {
         let step = now.saturating_sub(self.away.stepped).min(STEP_MS_MAX);
         self.away.stepped = now.max(self.away.stepped);
@@ -79,7 +81,7 @@ impl Machine {
         }
     }
 
-    /// What runs has a connection.
+    /// Resets the offline time, because the committed configuration is connected again.
     pub(super) fn is_back(&mut self) {
         if self.running.candidate || (self.record.away_ms, self.record.looks) == (0, 0) {
             return;
@@ -91,7 +93,7 @@ impl Machine {
         }
     }
 
-    /// Begins to look elsewhere, goes on to the next place, or gives it up for this time.
+    /// Starts a fallback attempt when one is due, and moves on to the next configuration when an attempt times out.
     pub(super) fn look_elsewhere(&mut self, now: Millis) {
         match self.away.look {
             Some(look) if look.until <= now => self.look_at_next(now, Some(look.config.place)),
@@ -106,7 +108,7 @@ impl Machine {
         }
     }
 
-    /// Nothing is to be seen there.
+    /// Moves on to the next configuration, because the current fallback settings are unusable.
     pub(super) fn not_there(&mut self, now: Millis, generation: u64) {
         if let Some(look) = self.away.look.filter(|look| look.generation == generation) {
             self.look_at_next(now, Some(look.config.place));
@@ -128,14 +130,14 @@ impl Machine {
             Look { generation, config, until }
         });
         if next.is_none() {
-            // The link is its own again.
+            // No configuration is left to try, so the link returns to its normal settings.
             self.running.generation = generation;
         }
         let place = next.map_or(self.running.place, |config| config.place);
         self.actions.push(Action::Look { generation, place });
     }
 
-    /// The cluster that assigns was reached there.
+    /// Commits the fallback configuration whose settings reached the cloud.
     pub(super) fn reached(&mut self, generation: u64) {
         let Some(look) = self.away.look.filter(|look| look.generation == generation) else { return };
         let is_held = look.config.place == Place::Local || self.record.previous == Some(look.config);
@@ -147,20 +149,20 @@ impl Machine {
         (self.record.away_ms, self.record.looks, self.away.saved_ms) = (0, 0, 0);
         let known = self.running.proof.last_detail();
         let instead = match look.config.place {
-            Place::Local => "the gateway's own file runs".to_owned(),
-            Place::Slot { .. } => format!("the document of assignment {} runs", look.config.number),
+            Place::Local => "running the local configuration instead".to_owned(),
+            Place::Slot { .. } => format!("running the document of assignment {} instead", look.config.number),
         };
         let failure = Failure::new(Reason::LinkLost, format!("{instead}; {known}"));
         self.record.report(dead.number, Outcome::Fallback, Some(failure));
         if look.config.number > dead.number {
-            // Which had been taken back itself.
+            // This configuration was itself replaced by an earlier fallback, so report it as committed again.
             self.record.report(look.config.number, Outcome::Committed, None);
         }
         self.changed();
         self.apply_committed();
     }
 
-    /// When [`Machine::look_elsewhere`] has something to do next, or the time is to be counted.
+    /// Returns the next time at which [`Machine::advance_fallback`] must run or the offline time must be updated.
     pub(super) fn away_deadline(&self) -> Option<Millis> {
         if let Some(look) = self.away.look {
             return Some(look.until);

@@ -1,4 +1,4 @@
-//! The state machine of the trial; what it does and why is in the module's page. [pure]
+//! The trial state machine. The documentation of the parent module explains its rules. [pure]
 
 use super::away::Away;
 use super::proof::{Ask, Proof};
@@ -8,7 +8,7 @@ use super::{
     TURN_MS_FIRST, TURN_MS_MAX,
 };
 
-/// See the module.
+/// State machine that decides which configuration runs, and when a candidate is committed or reverted.
 #[derive(Debug)]
 pub struct Machine {
     pub(super) policy: Policy,
@@ -19,80 +19,81 @@ pub struct Machine {
     pub(super) away: Away,
     pub(super) pending: Option<Assigned>,
     pub(super) actions: Vec<Action>,
-    /// Of probes, checks and generations: each number is used once.
+    /// Next ID for a probe, health check or generation. Each ID is used only once.
     pub(super) next_number: u64,
     reports_sent: u64,
     reports_due: Millis,
-    /// The cloud asks for the last decision again.
+    /// Whether the cloud has requested the last decision again, by repeating its assignment.
     is_asked_again: bool,
 }
 
-/// What is lost with the process.
+/// The in-memory phase of the trial. It does not survive a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The committed one runs, or is about to, and there is no candidate.
+    /// There is no candidate, and the committed configuration is running or about to run.
     Idle,
-    /// A document is on its way into a slot.
+    /// A document is being written to a slot.
     Writing(Assigned, Slot),
-    /// The record of a trial is on its way to the disk.
+    /// Waiting until the record revision that starts a trial is durable.
     Beginning(u64),
-    /// The same after a start of the process; nothing runs yet.
+    /// Waiting until the record revision that counts this process start is durable. Nothing runs yet.
     Counting(u64),
-    /// The candidate runs, or is about to.
+    /// The candidate is running or about to run.
     Trial {
-        /// Up to here the record counts the time.
+        /// Time up to which the record includes the trial's elapsed time.
         stepped: Millis,
-        /// What of it is on disk.
+        /// The elapsed time that was last written to disk.
         saved_ms: Millis,
     },
-    /// The candidate is proven; the record is on its way to the disk.
+    /// The candidate is proven, and the record revision that commits it is being written.
     Committing(u64),
-    /// The committed one runs again, and is asked for the same proof.
+    /// The committed configuration runs again after a timeout, and must give the proof that the candidate failed to
+    /// give.
     Watching {
-        /// Until then it must give it, or the link was to blame.
+        /// Deadline for the proof. If it passes, the link was at fault rather than the candidate.
         until: Millis,
     },
     /// The candidate waits for its next trial.
     Waiting {
-        /// Its turn comes then, even if the committed one has not reached Pulsar.
+        /// Time of the next trial, even if the committed configuration has not reached Pulsar by then.
         turn: Millis,
     },
 }
 
-/// What is known of the record on disk.
+/// Tracks which revision of the record is durable, and retries failed writes.
 #[derive(Debug, Default)]
 pub(super) struct Disk {
-    /// Counts the record's changes.
+    /// Incremented on every change to the record.
     revision: u64,
     /// The newest revision that is durable.
     durable: u64,
     writing: Option<u64>,
-    /// Reports below this are in the durable record.
+    /// Reports with a lower sequence number are in the durable record.
     durable_reports: u64,
     writing_reports: u64,
     failures: u32,
     retry: Option<Millis>,
 }
 
-/// What runs.
+/// The running configuration and the evidence collected for it.
 #[derive(Debug)]
 pub(super) struct Running {
     pub generation: u64,
     pub place: Place,
-    /// It is the candidate.
+    /// Whether the running configuration is the candidate.
     pub candidate: bool,
     pub proof: Proof,
-    /// Applying the committed one failed so often; it is tried again then.
+    /// Number of failed attempts to apply the committed configuration, for the retry backoff.
     failures: u32,
     retry: Option<Millis>,
 }
 
-/// What operators see.
+/// Summary of the trial's phase, for the status page and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// What is committed runs and nothing is on its way.
+    /// The committed configuration is running, and no candidate exists.
     Settled,
-    /// A new configuration is being stored or proves itself.
+    /// A new configuration is being stored or is on trial.
     OnTrial,
     /// A new configuration waits for its next trial.
     Waiting,
@@ -124,12 +125,11 @@ impl Machine {
         }
     }
 
-    /// What would be on disk after the next write.
+    /// Returns the current record, which may not be on disk yet.
     pub fn record(&self) -> &Record {
         &self.record
     }
 
-    /// What operators see.
     pub fn status(&self) -> Status {
         match self.phase {
             Phase::Idle => Status::Settled,
@@ -138,29 +138,30 @@ impl Machine {
         }
     }
 
-    /// Time that what is on trial has left to prove itself; `None`: nothing is.
+    /// Returns the time left for the candidate to prove itself, or `None` if no trial is running.
     pub fn left_ms(&self, now: Millis) -> Option<Millis> {
         let Phase::Trial { stepped, .. } = self.phase else { return None };
         let used = self.used_ms().saturating_add(now.saturating_sub(stepped).min(STEP_MS_MAX));
         Some(self.policy.confirm_ms.saturating_sub(used))
     }
 
-    /// The operator has set something else. What has begun goes on by it.
+    /// Replaces the policy. A trial in progress continues under the new limits.
     pub fn set_policy(&mut self, policy: Policy) {
         self.policy = policy;
     }
 
-    /// What runs or is about to; an [`Action::Apply`] with the same place has left before.
+    /// Returns the source of the configuration in the most recent [`Action::Apply`].
     pub fn running(&self) -> Place {
         self.running.place
     }
 
-    /// Whether what was applied as `generation` is kept: not on trial, or not any more, and the disk knows it.
+    /// Returns whether `generation` is still running and is not on trial. After a trial, this requires a durable
+    /// commit.
     pub fn keeps(&self, generation: u64) -> bool {
         self.running.generation == generation && !self.running.candidate
     }
 
-    /// Takes one input; the shell does the actions in their order.
+    /// Handles one input and returns the actions that the caller must perform, in order.
     pub fn handle(&mut self, now: Millis, input: Input) -> Vec<Action> {
         self.count_time(now);
         self.count_away(now);
@@ -172,7 +173,7 @@ impl Machine {
         std::mem::take(&mut self.actions)
     }
 
-    /// The latest time for the next [`Input::Tick`]; `None`: there is nothing to wait for.
+    /// Returns the latest time for the next [`Input::Tick`], or `None` if no timer is pending.
     pub fn deadline(&self) -> Option<Millis> {
         let phase = match self.phase {
             Phase::Trial { stepped, .. } => {
@@ -236,18 +237,19 @@ impl Machine {
                     self.changed();
                 }
             }
-            // What is answered to an earlier generation says nothing about this one.
+            // Results for an earlier generation say nothing about the current one.
             Input::Applied { .. } | Input::Disconnected { .. } | Input::Tick => {}
         }
     }
 
-    /// An assignment that comes again after it was decided asks what became of it: the cloud may have lost the report.
+    /// Treats a repeat of an already decided assignment as a request for its outcome, because the cloud may have lost
+    /// the report.
     fn note_repetition(&mut self, number: Number) {
         let decided = self.record.last.as_ref().filter(|last| last.number == number);
         self.is_asked_again |= decided.is_some_and(|last| !self.record.reports.contains(last));
     }
 
-    /// What follows from time and from what has become known.
+    /// Starts due checks and makes the transitions that follow from the time and the collected evidence.
     fn go_on(&mut self, now: Millis) {
         if self.is_asked() {
             let health = self.policy.health && self.running.candidate;
@@ -279,7 +281,7 @@ impl Machine {
         self.look_elsewhere(now);
     }
 
-    /// Whether what runs is asked for a proof.
+    /// Returns whether the running configuration must currently prove itself.
     fn is_asked(&self) -> bool {
         matches!(self.phase, Phase::Trial { .. } | Phase::Watching { .. } | Phase::Waiting { .. })
     }
@@ -288,8 +290,8 @@ impl Machine {
         self.record.candidate.as_ref().map_or(0, |c| c.used_ms)
     }
 
-    /// Counts the time of a trial, and saves it four times per confirm time: a process that is killed again and again
-    /// prolongs its trial by less than it has already had.
+    /// Adds up the trial's elapsed time and saves it four times per trial timeout. Repeated crashes therefore extend a
+    /// trial by less than the time that it has already had.
     fn count_time(&mut self, now: Millis) {
         let every = self.policy.confirm_ms / 4;
         let Phase::Trial { stepped, saved_ms } = &mut self.phase else { return };
@@ -302,7 +304,7 @@ impl Machine {
         }
     }
 
-    /// Takes the newest offer up when nothing else is on its way.
+    /// Starts handling the newest offered assignment, once no trial is running and the record is durable.
     fn consider_pending(&mut self) {
         let free = matches!(self.phase, Phase::Idle | Phase::Watching { .. } | Phase::Waiting { .. });
         if !free || !self.disk.is_clean() {
@@ -313,7 +315,7 @@ impl Machine {
             return;
         };
         if self.record.candidate.is_some() {
-            // Its slot is not touched before the record says that it is over.
+            // End the current candidate first. Its slot must not be overwritten before the record says so.
             self.pending = Some(assigned);
             self.settle(Outcome::Superseded, None);
             return;
@@ -361,7 +363,7 @@ impl Machine {
         self.begin_again(self.running.proof.connected);
     }
 
-    /// Puts the candidate on trial.
+    /// Starts a trial of the candidate. `grounded` tells whether Pulsar is connected at this moment.
     pub(super) fn begin_again(&mut self, grounded: bool) {
         let Some(candidate) = &mut self.record.candidate else { return };
         candidate.stage = Stage::OnTrial;
@@ -403,7 +405,7 @@ impl Machine {
         self.disk.retry = Some(now.saturating_add(doubled(RETRY_MS_FIRST, self.disk.failures, RETRY_MS_MAX)));
         self.disk.failures = self.disk.failures.saturating_add(1);
         if matches!(self.phase, Phase::Beginning(_) | Phase::Counting(_)) {
-            let failure = Failure::new(Reason::NotStored, "the record of the trial cannot be written");
+            let failure = Failure::new(Reason::NotStored, "cannot write the trial record");
             self.settle(Outcome::Reverted, Some(failure));
         }
     }
@@ -419,7 +421,7 @@ impl Machine {
         disk.writing = Some(disk.revision);
         disk.writing_reports = self.record.next_report;
         let action = Action::Persist { write: disk.revision, record: Box::new(self.record.clone()) };
-        // Before what it decides.
+        // Emit the write before the `Apply` that it records.
         let at = self.actions.iter().position(|a| matches!(a, Action::Apply { .. })).unwrap_or(self.actions.len());
         self.actions.insert(at, action);
     }
@@ -447,7 +449,7 @@ impl Machine {
         }
     }
 
-    /// The record differs from what is on disk.
+    /// Marks the record as changed, so that it is written to disk.
     pub(super) fn changed(&mut self) {
         self.disk.revision = self.disk.revision.saturating_add(1);
     }
@@ -469,8 +471,8 @@ impl Machine {
         self.actions.push(Action::Apply { generation, place });
     }
 
-    /// What was committed cannot be applied: the local file is the last resort, and the committed one is tried again,
-    /// because a port that is in use now may be free in a minute.
+    /// Falls back to the local configuration because the committed one cannot be applied. The committed one is retried
+    /// later, since a port that is in use now may be free in a minute.
     pub(super) fn fall_back(&mut self, now: Millis, detail: String) {
         let committed = self.record.committed;
         let retry = now.saturating_add(doubled(RETRY_MS_FIRST, self.running.failures, RETRY_MS_MAX));
@@ -486,7 +488,7 @@ impl Machine {
         (self.running.failures, self.running.retry) = (failures, Some(retry));
     }
 
-    /// What was committed runs after all: the report that it does not is not the last word.
+    /// Reports the committed configuration as running again, if an earlier report said that it could not be applied.
     fn is_applied_again(&mut self) {
         let failures = std::mem::take(&mut self.running.failures);
         let committed = self.record.committed;
@@ -508,12 +510,12 @@ impl Disk {
     }
 }
 
-/// `first`, doubled so often, at most `most`.
+/// Returns `first` doubled `times` times, but no more than `most`.
 pub(super) fn doubled(first: Millis, times: u32, most: Millis) -> Millis {
     first.saturating_mul(1 << times.min(20)).min(most)
 }
 
-/// How long the committed one has before the candidate's next turn.
+/// Returns how long the committed configuration runs before the candidate's next trial.
 pub(super) fn turn_after(turns: u8) -> Millis {
     doubled(TURN_MS_FIRST, u32::from(turns), TURN_MS_MAX)
 }

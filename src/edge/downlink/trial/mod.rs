@@ -1,7 +1,8 @@
-//! The trial of a configuration: a new one must prove itself, or it is undone, whenever the process or the power ends.
+//! Runs a new configuration on trial and reverts it unless it proves itself. The outcome is safe against crashes and
+//! power cuts at any point.
 //!
-//! Two slots hold documents, one small record says which of them is *committed* and which is on *trial*, and the local
-//! file needs neither. What runs at the start follows from the record alone.
+//! Two slots hold documents, and a small record states which one is *committed* and which is on *trial*. The local
+//! configuration needs no slot. The record alone determines what runs at startup.
 //!
 //! ```text
 //!                        offered, number newer than all before
@@ -22,35 +23,36 @@
 //!                      link: Persist(reverted)                │      └───────────┴── superseded by a newer one: Idle
 //! ```
 //!
-//! **Proof.** Applied, connected to Pulsar with it, one probe event acknowledged, and the health command (if there is one)
-//! successful, all within the confirm time. The same is asked when nothing the uplink needs has changed: a byte budget
-//! of 1 stops the uplink without touching an address, and a connection that stayed is reported as [`Input::Connected`]
-//! with the new generation and proves itself by its first acknowledged probe. A document that equals the committed one
-//! changes nothing: its number is committed at once.
+//! **Proof.** Within `downlink.trial_timeout`, the configuration must be applied, connect to Pulsar, get one probe
+//! event acknowledged, and pass the health command if there is one. This applies even if no uplink address has changed,
+//! because a byte budget of 1 also stops the uplink. A connection that stayed open is reported as [`Input::Connected`]
+//! with the new generation, and is proven by its first acknowledged probe. A document equal to the committed one
+//! changes nothing, so its number is committed immediately.
 //!
-//! **Whose fault is a dead link?** A configuration that did not reach Pulsar in time is taken back, and then the
-//! committed one is asked for the same proof. Only when it gives it within the control time, and the trial began with a
-//! connection and without a restart since ("grounded"; after a power cut a modem may take longer than the confirm time), is the
-//! new one to blame. Otherwise nothing is known: it waits until the committed one reaches Pulsar, and is tried again, at most
-//! [`ATTEMPTS_MAX`] grounded times. While neither reaches Pulsar they take turns, at growing intervals and without end: the
-//! one that is committed may be the one whose broker has been switched off. A link that ends just when a trial begins
-//! and returns in the control time can still make a good document look bad; it is reported as reverted, and runs when it is
-//! assigned anew.
+//! **Telling a bad configuration from a dead link.** A candidate that does not reach Pulsar in time is replaced by the
+//! committed configuration, which must then give the same proof. The candidate is blamed only if that proof arrives
+//! within the control time and the trial was "grounded": it started with a connection, and the process has not
+//! restarted since. (After a power cut, a modem may need longer than the trial timeout.) Otherwise the result is
+//! inconclusive. The candidate waits until the committed configuration reaches Pulsar and is then tried again, for at
+//! most [`ATTEMPTS_MAX`] grounded trials. While neither reaches Pulsar, the two alternate indefinitely at growing
+//! intervals, because the committed one may point at a broker that was shut down. A link that fails just as a trial
+//! starts and recovers within the control time can still make a good document look bad. The document is then reported
+//! as reverted, and runs when it is assigned again.
 //!
-//! **Time** is an argument in milliseconds that only grows within a process; the wall clock plays no part. The time a trial
-//! has used is in the record, so that restarts do not prolong it. A step of more than [`STEP_MS_MAX`] counts as
-//! that: while the process was stopped nobody could connect.
+//! **Time** is passed in as milliseconds that increase monotonically within a process; the wall clock is not used. The
+//! record stores the time that a trial has used, so restarts do not extend it. A single step counts as at most
+//! [`STEP_MS_MAX`], because nothing could connect while the process was suspended.
 //!
-//! **Order.** An effect that must follow a durable decision waits for [`Input::Persisted`]: loading what is on trial, writing
-//! a slot, sending a report. The way back waits for nothing: [`Action::Apply`] of the committed one leaves together with the
-//! record that says so. When a record cannot be written nobody knows which one is on disk; it is written again until
-//! that succeeds, and no slot is touched before.
+//! **Ordering.** Effects that depend on a durable decision wait for [`Input::Persisted`]: loading the candidate,
+//! writing a slot, and sending a report. A revert does not wait: [`Action::Apply`] for the committed configuration is
+//! emitted together with the record that says so. After a failed write it is unknown which record is on disk. The write
+//! is retried until it succeeds, and no slot is modified before then.
 //!
-//! **Afterwards** the committed document may stop reaching Pulsar for good: [`away`].
+//! **After the commit**, a document may still lose Pulsar permanently; see [`link_loss`].
 //!
-//! **Reports** are kept in the record until acknowledged, and are sent again at every connection and now and then. The last
-//! one is kept beyond that, and told again when the same assignment comes again: after a start, or because the cloud
-//! sends it again to a node that it has not heard of.
+//! **Reports** stay in the record until they are acknowledged, and are resent on every connection and periodically. The
+//! last report is kept even after that, and is sent again when the same assignment arrives again. That happens after a
+//! restart, or when the cloud resends the assignment to a gateway that it has no report from.
 
 mod away;
 mod machine;
@@ -69,206 +71,184 @@ pub use record::{Candidate, Config, Digest, Failure, Outcome, Place, Reason, Rec
 pub use start::{Found, Stored};
 pub use tidegate_fleet::number::Number;
 
-/// Milliseconds on a clock that only grows within a process.
+/// Milliseconds on a clock that is monotonic within one process.
 pub type Millis = u64;
 
-/// Most starts of the process that load a document on trial: two may be chance, a crash loop is none.
+/// Maximum number of process starts that may load a document on trial. Two restarts may be a coincidence; more indicate
+/// a crash loop.
 pub const STARTS_MAX: u8 = 3;
 
-/// Most trials that begin with a connection before a document is given back as [`Reason::LinkUnsteady`].
+/// Maximum number of trials that start with a connection before a document is reverted with [`Reason::LinkUnsteady`].
 pub const ATTEMPTS_MAX: u8 = 3;
 
-/// Largest time that one step counts as.
+/// Maximum time that one step adds to a trial, so that a suspended process does not use up the timeout.
 pub const STEP_MS_MAX: Millis = 5_000;
 
-/// A probe that is not answered is followed by another after this.
+/// Delay before an unacknowledged probe is followed by another one.
 pub const PROBE_AGAIN_MS: Millis = 10_000;
 
-/// A health command that failed runs again after this: services take time to start.
+/// Delay before a failed health command is run again. Services need time to start.
 pub const HEALTH_AGAIN_MS: Millis = 5_000;
 
-/// A report that is not acknowledged is sent again after this.
+/// Delay before an unacknowledged report is sent again.
 pub const REPORT_AGAIN_MS: Millis = 30_000;
 
-/// First wait before a record is written again, or a configuration applied again; doubles up to [`RETRY_MS_MAX`].
+/// Initial delay before retrying a record write or applying a configuration again. It doubles up to [`RETRY_MS_MAX`].
 pub const RETRY_MS_FIRST: Millis = 1_000;
 
-/// Longest such wait: a full disk that got room, a port that got free is found within this.
+/// Maximum retry delay, which bounds the time to notice that disk space or a port has become free.
 pub const RETRY_MS_MAX: Millis = 60_000;
 
-/// While neither configuration reaches Pulsar, first time between two trials; doubles up to [`TURN_MS_MAX`].
+/// Initial interval between trials while neither configuration reaches Pulsar. It doubles up to [`TURN_MS_MAX`].
 pub const TURN_MS_FIRST: Millis = 10 * 60_000;
 
-/// Longest time between two such trials: two small writes an hour do no harm to an SD card.
+/// Maximum interval between trials while neither configuration reaches Pulsar. Two small writes per hour do not wear
+/// out an SD card.
 pub const TURN_MS_MAX: Millis = 60 * 60_000;
 
-/// What an operator may set.
+/// Timeouts and required checks of a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// How long a configuration on trial has to prove itself.
+    /// Time limit for a candidate to prove itself (`downlink.trial_timeout`).
     pub confirm_ms: Millis,
-    /// How long the committed one then has to show that it was not the link.
+    /// Time limit for the committed configuration to reach Pulsar after a failed trial, which shows that the link was
+    /// not at fault.
     pub control_ms: Millis,
     /// Whether a health command must succeed.
     pub health: bool,
-    /// How long a committed document may be without a link before other settings are looked at, the first time.
+    /// How long a committed document may be without a link before the first attempt with fallback settings.
     pub away_ms: Millis,
 }
 
 impl Default for Policy {
-    /// Reachable again within 120 s of any push: 85 s of trial and 35 s for the way back, in which a live link
-    /// reconnects in 6 s (DESIGN §6) and the uplink's back-off is 10 s at most.
+    /// The defaults make a gateway reachable again within 120 s of any push: 85 s for the trial and 35 s for the
+    /// revert. A working link reconnects in 6 s (DESIGN §6), and the uplink's backoff is at most 10 s.
     fn default() -> Self {
         Self { confirm_ms: 85_000, control_ms: 35_000, health: false, away_ms: 3_600_000 }
     }
 }
 
-/// What the cloud assigned: authentic, for this node, and not expired (`downlink::artefact` has seen to that).
+/// A configuration assigned by the cloud. The caller has verified that it is authentic, addressed to this gateway and
+/// not expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Assigned {
-    /// Grows with every assignment to this node.
+    /// Assignment number, which increases with every assignment to this gateway.
     pub number: Number,
-    /// The document; `None`: the local file alone.
+    /// Digest of the document, or `None` for the local configuration.
     pub digest: Option<Digest>,
 }
 
-/// What happens to the machine.
+/// An event that the trial state machine handles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// An assignment whose document has arrived and is valid together with the local file. The shell keeps the newest
-    /// document's bytes until the slot is written.
+    /// An assignment whose document is valid on top of the local configuration. The caller keeps the newest document in
+    /// memory until its slot is written.
     Offered(Assigned),
-    /// An authentic assignment whose document is not valid here. A forged one is none, and must not use up its number.
+    /// An authentic assignment whose document is invalid on this gateway. Forged assignments must not be passed here,
+    /// or they would use up their number.
     Rejected {
-        /// The assignment's number.
         number: Number,
-        /// What is wrong with it.
         detail: String,
     },
-    /// [`Action::WriteSlot`] is done, and durable.
+    /// [`Action::WriteSlot`] succeeded, and the document is durable.
     SlotWritten {
-        /// The assignment's number.
         number: Number,
     },
     /// [`Action::WriteSlot`] failed.
     SlotNotWritten {
-        /// The assignment's number.
         number: Number,
-        /// Why.
         detail: String,
     },
-    /// [`Action::Persist`] is done, and durable.
+    /// [`Action::Persist`] succeeded, and the record is durable.
     Persisted {
-        /// Which.
         write: u64,
     },
-    /// [`Action::Persist`] failed; the record on disk may be this one or the one before.
+    /// [`Action::Persist`] failed, so either the new or the previous record may be on disk.
     NotPersisted {
-        /// Which.
         write: u64,
     },
-    /// [`Action::Apply`] is done; connections may still be on their way.
+    /// [`Action::Apply`] succeeded. Connections may still be opening.
     Applied {
-        /// Which.
         generation: u64,
     },
-    /// [`Action::Apply`] failed; nothing or a part of it runs.
+    /// [`Action::Apply`] failed, and the configuration may be partly in effect.
     NotApplied {
-        /// Which.
         generation: u64,
-        /// Why.
         detail: String,
     },
-    /// Pulsar is connected with what [`Action::Apply`] named, or still connected when nothing made it reconnect.
+    /// The control link is connected with this generation's settings. Also sent if an existing connection was kept.
     Connected {
-        /// Which.
         generation: u64,
     },
-    /// It is not any more, or an attempt failed.
+    /// The connection to Pulsar was lost, or an attempt to connect failed.
     Disconnected {
-        /// Which.
         generation: u64,
-        /// Why.
         detail: String,
     },
     /// Pulsar acknowledged a probe event.
     ProbeAcknowledged {
-        /// Which.
         probe: u64,
     },
-    /// Pulsar refused it.
+    /// A probe has no receipt yet, for the reason in `detail`.
     ProbeRefused {
-        /// Which.
         probe: u64,
-        /// Why.
         detail: String,
     },
     /// The health command succeeded.
     Healthy {
-        /// Which.
         check: u64,
     },
-    /// It failed, or took too long.
+    /// The health check failed or timed out.
     Unhealthy {
-        /// Which.
         check: u64,
-        /// Why.
         detail: String,
     },
     /// Pulsar acknowledged a report.
     ReportAcknowledged {
-        /// Which.
         seq: u64,
     },
     /// Time has passed; see [`Machine::deadline`].
     Tick,
 }
 
-/// What the shell does, in this order, and answers with an [`Input`].
+/// An effect that the caller performs. Actions are performed in order, and their results are passed back as [`Input`]s.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Write the document into the slot, durably. One at a time.
+    /// Durably write the document to the slot. At most one slot write is in flight.
     WriteSlot {
-        /// Where.
         slot: Slot,
-        /// The assignment's number.
         number: Number,
-        /// Which document.
         digest: Digest,
     },
-    /// Replace the record on disk, durably. One at a time.
+    /// Durably replace the record on disk. At most one record write is in flight.
     Persist {
-        /// Which.
         write: u64,
-        /// With what.
         record: Box<Record>,
     },
-    /// Run this configuration instead of the one before, which is over even if this fails.
+    /// Replace the running configuration. The previous one counts as stopped even if this fails.
     Apply {
-        /// Grows; what is answered to an earlier one counts no more.
+        /// Increases with every applied configuration. Results for earlier generations are ignored.
         generation: u64,
-        /// Which.
         place: Place,
     },
-    /// Let the control link alone use the settings of `place`, and say so as [`Input::Connected`] once it has reached the
-    /// cluster that assigns; [`Input::NotApplied`]: they cannot be had, or are what is used already. With the place that runs:
-    /// the link is its own again, in this generation.
+    /// Switch only the control link to the Pulsar settings of `place`.
+    ///
+    /// Respond with [`Input::Connected`] once the link reaches the cluster that holds the assignment, or with
+    /// [`Input::NotApplied`] if the settings are unavailable or already in use. If `place` is the running
+    /// configuration, the link returns to its normal settings under this generation.
     Look {
-        /// Which.
         generation: u64,
-        /// Whose settings.
+        /// The configuration whose Pulsar settings to use.
         place: Place,
     },
-    /// Send a probe event.
+    /// Send a probe event to test that Pulsar stores events with this configuration.
     Probe {
-        /// Which.
         probe: u64,
     },
-    /// Run the health command.
+    /// Run the device access check and the operator's health command.
     CheckHealth {
-        /// Which.
         check: u64,
     },
-    /// Send a report.
+    /// Send the outcome of an assignment to the cloud.
     Report(Report),
 }

@@ -1,20 +1,18 @@
-//! What a running configuration has shown of itself. [pure]
+//! Collects the evidence that a running configuration works, and schedules the checks that are still missing. [pure]
 
 use super::record::{Failure, Reason};
 use super::{HEALTH_AGAIN_MS, Millis, PROBE_AGAIN_MS};
 
-/// Of one generation.
+/// The checks that one generation of the configuration has passed so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Proof {
-    /// It was applied.
     pub applied: bool,
-    /// Pulsar is connected.
     pub connected: bool,
     /// Pulsar acknowledged a probe.
     pub acknowledged: bool,
     /// The health command succeeded.
     pub healthy: bool,
-    /// The first probe of this generation; earlier ones prove nothing about it.
+    /// ID of this generation's first probe. Results of earlier probes are ignored.
     first_probe: u64,
     probe_due: Option<Millis>,
     check: Option<u64>,
@@ -22,7 +20,7 @@ pub(super) struct Proof {
     last: Option<Failure>,
 }
 
-/// What to ask next.
+/// The next check to run on the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ask {
     Probe,
@@ -30,7 +28,7 @@ pub(super) enum Ask {
 }
 
 impl Proof {
-    /// Nothing is shown yet; `next_probe` is the number of the next probe.
+    /// Creates empty evidence. `next_probe` is the ID that the next probe will get.
     pub fn new(next_probe: u64) -> Self {
         Self { first_probe: next_probe, ..Self::default() }
     }
@@ -67,12 +65,12 @@ impl Proof {
         }
     }
 
-    /// What is known of why it is not proven.
+    /// Returns the detail of the most recent failure.
     pub fn last_detail(&self) -> &str {
-        self.last.as_ref().map_or("no more is known", |failure| &failure.detail)
+        self.last.as_ref().map_or("no further details", |failure| &failure.detail)
     }
 
-    /// What is missing and can be asked for now; asking is noted with `number`.
+    /// Returns the next missing check if it is due, and records it as started with ID `number`.
     pub fn ask(&mut self, now: Millis, health: bool, number: u64) -> Option<Ask> {
         if self.applied && self.connected && !self.acknowledged && self.probe_due.is_none_or(|due| due <= now) {
             self.probe_due = Some(now.saturating_add(PROBE_AGAIN_MS));
@@ -85,7 +83,7 @@ impl Proof {
         None
     }
 
-    /// When [`Proof::ask`] has something to ask next, unless an input comes before.
+    /// Returns the time at which [`Evidence::next_check`] next has a check to start, unless an input arrives first.
     pub fn deadline(&self, health: bool) -> Option<Millis> {
         if self.applied && self.connected && !self.acknowledged {
             return Some(self.probe_due.unwrap_or(0));
@@ -93,8 +91,10 @@ impl Proof {
         (self.acknowledged && health && !self.healthy && self.check.is_none()).then_some(self.check_due)
     }
 
-    /// Why it is not proven when its time is over, and whether that tells something about it without asking the other
-    /// one: nothing of the link is needed to be applied, and one that was acknowledged had a link.
+    /// Returns the failure for a trial that has timed out, and whether the candidate is certainly at fault.
+    ///
+    /// That is the case if it could not be applied, which needs no link, or if its probe was acknowledged, which shows
+    /// that the link worked.
     pub fn verdict(&self, confirm_ms: Millis) -> (Failure, bool) {
         let reason = match self {
             Self { applied: false, .. } => Reason::NotApplied,
@@ -102,7 +102,7 @@ impl Proof {
             Self { connected: true, .. } => Reason::NotAcknowledged,
             _ => Reason::NotConnected,
         };
-        let known = self.last.as_ref().filter(|f| f.reason == reason).map_or("no more is known", |f| &f.detail);
+        let known = self.last.as_ref().filter(|f| f.reason == reason).map_or("no further details", |f| &f.detail);
         let failure = Failure::new(reason, format!("within {} s: {known}", confirm_ms / 1000));
         (failure, matches!(reason, Reason::NotApplied | Reason::Unhealthy))
     }

@@ -1,4 +1,4 @@
-//! What of a trial survives the process, and its bytes. [pure]
+//! The durable state of the trial and its binary format. [pure]
 //!
 //! ```text
 //! file       "TGTR" · version u8 · committed · settled number · candidate u8 [candidate] · reports · [away] · crc32 u32 (all before)
@@ -10,8 +10,8 @@
 //! report     seq u64 · number · outcome u8 · failure u8 [failure]
 //! away       from version 3 on: previous u8 [config] · away_ms u64 · looks u8
 //! ```
-//! All integers are little-endian. At most [`RECORD_BYTES_MAX`]. The oldest version that can hold it is
-//! written, so that a program before this one can still take over.
+//! All integers are little-endian. A record has at most [`RECORD_BYTES_MAX`] bytes. It is written in the oldest version
+//! that can represent it, so that an older Tidegate can still read it after a downgrade.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -23,41 +23,37 @@ pub use tidegate_fleet::reason::Reason;
 /// SHA-256 of a document.
 pub type Digest = [u8; 32];
 
-/// The newest version; a reader refuses later ones.
+/// The newest format version. Readers reject later versions.
 pub const VERSION: u8 = 3;
 
-/// Without what a lost link leaves behind.
+/// Format version without the link loss fields.
 const VERSION_2: u8 = 2;
 
-/// Without epochs.
+/// Format version without epochs and link loss fields.
 const VERSION_1: u8 = 1;
 
-/// Largest record: sixteen reports with their details, and the rest.
+/// Maximum size of an encoded record: enough for sixteen reports with their details and all other fields.
 pub const RECORD_BYTES_MAX: usize = 8 * 1024;
 
-/// Most reports that wait. One more drops the oldest that is a success, or else the oldest: configuration must go on when
-/// reports cannot leave.
+/// Maximum number of unacknowledged reports, so that configuration changes continue while reports cannot be sent. On
+/// overflow the oldest success is dropped, or else the oldest report.
 pub const REPORTS_MAX: usize = 16;
 
-/// Longest detail of a failure, in bytes.
+/// Maximum length of a failure's detail, in bytes.
 pub const DETAIL_BYTES_MAX: usize = 256;
 
 const MAGIC: [u8; 4] = *b"TGTR";
 
-/// One of two places for a document.
+/// One of the two files that can hold a pushed document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Slot {
-    /// The first.
     A,
-    /// The second.
     B,
 }
 
 impl Slot {
-    /// Both.
     pub const ALL: [Self; 2] = [Self::A, Self::B];
 
-    /// The other one.
     pub fn other(self) -> Self {
         match self {
             Self::A => Self::B,
@@ -66,22 +62,21 @@ impl Slot {
     }
 }
 
-/// Where a configuration comes from.
+/// The source of a configuration: the local file, or a document in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// The local file alone.
+    /// The local configuration without any pushed document.
     Local,
-    /// The local file with a document over it.
+    /// A pushed document applied on top of the local configuration.
     Slot {
-        /// Where it lies.
         slot: Slot,
-        /// Which it must be.
+        /// The digest that the document in the slot must have.
         digest: Digest,
     },
 }
 
 impl Place {
-    /// The document's; `None`: there is none.
+    /// Returns the document's digest, or `None` for the local configuration.
     pub fn digest(&self) -> Option<Digest> {
         match self {
             Self::Local => None,
@@ -90,56 +85,52 @@ impl Place {
     }
 }
 
-/// A configuration and the assignment that brought it.
+/// A configuration source together with the assignment that selected it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The assignment's; 0: none did, this is the local file of the beginning.
+    /// The assignment's number, or 0 for the initial local configuration.
     pub number: Number,
-    /// Where it comes from.
     pub place: Place,
 }
 
-/// Where a candidate stands.
+/// Whether a candidate is on trial or between two trials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// It runs, or is about to.
+    /// The candidate is running or about to run.
     OnTrial,
-    /// The committed one runs; it will be tried again.
+    /// The committed configuration is running, and the candidate will be tried again.
     Waiting,
 }
 
-/// A configuration that has not proved itself yet.
+/// A new configuration that has not passed its trial yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Which.
     pub config: Config,
-    /// Where it stands.
     pub stage: Stage,
-    /// Starts of the process that were to load it; never reset.
+    /// Number of process starts that loaded this candidate. Never reset.
     pub starts: u8,
-    /// Trials that began with a connection.
+    /// Number of trials that started while Pulsar was connected.
     pub attempts: u8,
-    /// Trials that began without one.
+    /// Number of trials that started without a connection.
     pub turns: u8,
-    /// This trial began with a connection, and the process has not ended since.
+    /// Whether the current trial started with a connection and the process has not restarted since.
     pub grounded: bool,
-    /// Time this trial has used.
+    /// Time elapsed in the current trial.
     pub used_ms: u64,
-    /// Why the last trial ended.
+    /// The reason why the previous trial failed.
     pub failure: Option<Failure>,
 }
 
-/// A reason and what is known beyond it.
+/// The reason why a configuration failed, with a human-readable detail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// Why.
     pub reason: Reason,
-    /// In words; at most [`DETAIL_BYTES_MAX`] bytes.
+    /// Human-readable explanation of at most [`DETAIL_BYTES_MAX`] bytes.
     pub detail: String,
 }
 
 impl Failure {
-    /// Cuts `detail` to its limit, between characters.
+    /// Creates a failure, truncating `detail` to its limit at a character boundary.
     pub fn new(reason: Reason, detail: impl Into<String>) -> Self {
         let mut detail = detail.into();
         detail.truncate(cut(&detail, DETAIL_BYTES_MAX).len());
@@ -153,71 +144,70 @@ impl fmt::Display for Failure {
     }
 }
 
-/// The beginning of `text`, at most `most` bytes, whole characters.
+/// Truncates `text` to at most `most` bytes at a character boundary.
 fn cut(text: &str, most: usize) -> &str {
     (0..=most.min(text.len())).rev().find_map(|at| text.get(..at)).unwrap_or_default()
 }
 
-/// What became of an assignment.
+/// The final result of an assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It proved itself and stays.
+    /// The configuration passed its trial and stays in effect.
     Committed,
-    /// It was tried and taken back.
+    /// The configuration failed its trial and was reverted.
     Reverted,
-    /// It was not tried.
+    /// The configuration was rejected without a trial.
     Refused,
-    /// A newer one came before it was decided.
+    /// A newer assignment arrived before this one was decided.
     Superseded,
-    /// What was committed cannot be had; the local file runs.
+    /// The committed document is unusable or has lost Pulsar, so the local configuration or the previous document runs
+    /// instead.
     Fallback,
 }
 
 impl Outcome {
-    /// All, in the order of their numbers on disk.
+    /// All outcomes, in the order of their codes on disk.
     pub const ALL: [Self; 5] = [Self::Committed, Self::Reverted, Self::Refused, Self::Superseded, Self::Fallback];
 }
 
-/// What the node tells the cloud about an assignment.
+/// A report to the cloud about the outcome of an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Grows with every report of this record.
+    /// Sequence number, which increases with every report added to the record.
     pub seq: u64,
-    /// The assignment's.
     pub number: Number,
-    /// What became of it.
     pub outcome: Outcome,
-    /// Why, unless it is committed.
+    /// The reason for the outcome. `None` if the assignment was committed.
     pub failure: Option<Failure>,
 }
 
-/// See the module.
+/// The durable state of the trial, which determines the configuration to run after a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// What runs unless a candidate is on trial.
+    /// The configuration that runs unless a candidate is on trial.
     pub committed: Config,
-    /// Highest number that was decided or is on trial; only a higher one is taken.
+    /// The highest assignment number that was decided or is on trial. Only higher numbers are accepted.
     pub settled: Number,
-    /// What may be committed next.
+    /// The configuration that is on trial or waiting for its next trial.
     pub candidate: Option<Candidate>,
-    /// Of the next report.
+    /// Sequence number for the next report.
     pub next_report: u64,
-    /// Reports given up because too many waited.
+    /// Number of reports dropped because too many were unacknowledged.
     pub reports_dropped: u64,
-    /// Reports that wait for their acknowledgement, the oldest first.
+    /// Unacknowledged reports, oldest first.
     pub reports: VecDeque<Report>,
-    /// What was committed before, if it can still be had.
+    /// The previously committed configuration, if it is still available.
     pub previous: Option<Config>,
-    /// Time that the committed one has been without a link, since it had one or since other settings were looked at.
+    /// How long the committed configuration has been offline since its last connection or the last fallback attempt.
     pub away_ms: u64,
-    /// How often other settings were looked at in vain.
+    /// Number of fallback attempts since the last connection.
     pub looks: u8,
-    /// What was decided last: told again when the cloud asks by assigning the same number again.
+    /// The most recent decision. It is sent again when the cloud repeats the same assignment.
     pub last: Option<Report>,
 }
 
 impl Default for Record {
-    /// A gateway that has only its local file.
+    /// Returns the record of a gateway that has only its local configuration.
     fn default() -> Self {
         Self {
             committed: Config { number: Number::default(), place: Place::Local },
@@ -234,19 +224,16 @@ impl Default for Record {
     }
 }
 
-/// Why bytes are not a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Written by a version of Tidegate that this one cannot read.
-    #[error("the record of the trial has version {0}, this Tidegate reads versions 1 to {VERSION}")]
+    #[error("the trial record has version {0}, but this Tidegate reads only versions 1 to {VERSION}")]
     Version(u8),
-    /// Altered, cut, or not a record.
-    #[error("the record of the trial is damaged")]
+    #[error("the trial record is damaged")]
     Damaged,
 }
 
 impl Record {
-    /// Adds a report.
+    /// Queues a report, dropping an older one if [`REPORTS_MAX`] are already waiting.
     pub fn report(&mut self, number: Number, outcome: Outcome, failure: Option<Failure>) {
         if self.reports.len() >= REPORTS_MAX {
             let success = self.reports.iter().position(|r| r.outcome == Outcome::Committed);
@@ -259,7 +246,6 @@ impl Record {
         self.next_report = self.next_report.saturating_add(1);
     }
 
-    /// As bytes.
     pub fn encode(&self) -> Vec<u8> {
         let version = match (self.has_away(), self.has_epochs()) {
             (true, _) => VERSION,
@@ -296,7 +282,7 @@ impl Record {
         bytes
     }
 
-    /// Whether anything in it has an epoch but 0.
+    /// Returns whether any assignment number in the record has a nonzero epoch.
     fn has_epochs(&self) -> bool {
         let candidate = self.candidate.iter().map(|c| c.config.number);
         let reports = self.reports.iter().chain(&self.last).map(|r| r.number);
@@ -307,7 +293,6 @@ impl Record {
         self.previous.is_some() || self.away_ms > 0 || self.looks > 0
     }
 
-    /// From bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let (body, crc) = bytes.split_last_chunk::<4>().ok_or(RecordError::Damaged)?;
         let version = body.strip_prefix(&MAGIC).and_then(|b| b.first()).ok_or(RecordError::Damaged)?;

@@ -1,11 +1,11 @@
-//! How a trial ends, and what follows. [pure]
+//! Transitions that end a trial: commit, revert, reject, or wait for another attempt. [pure]
 
 use super::machine::{Machine, Phase, turn_after};
 use super::record::{Failure, Outcome, Place, Reason, Stage};
 use super::{ATTEMPTS_MAX, Millis, Number};
 
 impl Machine {
-    /// An authentic assignment that is not valid here: never tried, told once.
+    /// Reports an authentic assignment that is invalid on this gateway. It is reported once and never tried.
     pub(super) fn rejected(&mut self, number: Number, detail: String) {
         let is_taken = matches!(self.phase, Phase::Writing(assigned, _) if assigned.number >= number);
         if number > self.record.settled && !is_taken {
@@ -37,13 +37,13 @@ impl Machine {
             Phase::Trial { .. } => {
                 self.settle(Outcome::Reverted, Some(Failure::new(Reason::NotApplied, detail)));
             }
-            // It has proved itself.
+            // The candidate has already passed its trial.
             Phase::Committing(_) => {}
             _ => self.fall_back(now, detail),
         }
     }
 
-    /// The candidate is proven.
+    /// Commits the candidate after it has passed all checks.
     pub(super) fn commit(&mut self) {
         let Some(candidate) = self.record.candidate.take() else { return };
         let before = std::mem::replace(&mut self.record.committed, candidate.config);
@@ -56,7 +56,7 @@ impl Machine {
         self.phase = Phase::Committing(self.revision());
     }
 
-    /// The candidate is over; the committed one runs again if it does not.
+    /// Ends the candidate with `outcome`, and applies the committed configuration unless it is already running.
     pub(super) fn settle(&mut self, outcome: Outcome, failure: Option<Failure>) {
         let Some(candidate) = self.record.candidate.take() else { return };
         self.record.report(candidate.config.number, outcome, failure.or(candidate.failure));
@@ -68,7 +68,8 @@ impl Machine {
         }
     }
 
-    /// The confirm time is over without a proof.
+    /// Handles a trial timeout: reverts the candidate if it is clearly at fault, and otherwise tests the committed
+    /// configuration.
     pub(super) fn time_is_over(&mut self, now: Millis) {
         let (failure, is_known) = self.running.proof.verdict(self.policy.confirm_ms);
         if is_known {
@@ -83,7 +84,7 @@ impl Machine {
         self.phase = Phase::Watching { until: now.saturating_add(self.policy.control_ms) };
     }
 
-    /// The committed one is proven while a candidate that was not waits.
+    /// Reverts or retries a waiting candidate, now that the committed configuration has reached Pulsar.
     pub(super) fn link_is_there(&mut self) {
         let Some(candidate) = &self.record.candidate else { return };
         if matches!(self.phase, Phase::Watching { .. }) && candidate.grounded {
@@ -92,12 +93,13 @@ impl Machine {
             self.begin_again(true);
         } else {
             let last = candidate.failure.as_ref().map_or(String::new(), ToString::to_string);
-            let detail = format!("the link was down in {ATTEMPTS_MAX} trials; the last one: {last}");
+            let detail = format!("the link was down during {ATTEMPTS_MAX} trials; last failure: {last}");
             self.settle(Outcome::Reverted, Some(Failure::new(Reason::LinkUnsteady, detail)));
         }
     }
 
-    /// The committed one was not proven in the control time either.
+    /// Schedules another trial, because the committed configuration did not reach Pulsar within the control time
+    /// either.
     pub(super) fn link_was_down(&mut self, now: Millis) {
         let Some(candidate) = &self.record.candidate else { return };
         self.phase = Phase::Waiting { turn: now.saturating_add(turn_after(candidate.turns)) };

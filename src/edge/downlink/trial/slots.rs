@@ -1,13 +1,14 @@
-//! The two slots and the record on disk: whole, or as they were before, whenever the power ends.
+//! Stores the two document slots and the trial record on disk. After a power cut, each file has either its old or its
+//! new content.
 //!
 //! ```text
 //! <dir>/trial     the record (super::record)
 //! <dir>/slot-a    "tidegate-slot 1 number=12 length=34 crc=0badcafe digest=<64 hex digits>\n" and the document
-//!                 (the CRC is of number, digest and document); " epoch=2" behind "1" and in the CRC, unless it is 0
-//! <dir>/slot-b    likewise
+//!                 (the CRC covers number, digest and document); a nonzero " epoch=2" follows "1" and is in the CRC
+//! <dir>/slot-b    same format
 //! ```
-//! A file is replaced by [`files::replace`]: what a cut leaves beside it (`*.new`) is never read, and overwritten by the
-//! next write.
+//! Files are replaced with [`files::replace`]. A temporary file (`*.new`) left by a power cut is never read, and the
+//! next write overwrites it.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -18,45 +19,42 @@ use super::record::{Digest, RECORD_BYTES_MAX, Record, RecordError, Slot};
 use super::start::{Found, Stored};
 use tidegate_common::sys::files;
 
-/// Largest document: what an inbox message can carry.
+/// Maximum size of a document, which is the most that an inbox message can carry.
 pub const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 
-/// Longest first line of a slot.
+/// Maximum length of a slot's header line, in bytes.
 const HEADER_BYTES_MAX: usize = 192;
 
-/// Why a slot does not give its document.
+/// Error from reading the document in a slot.
 #[derive(Debug, thiserror::Error)]
 pub enum SlotError {
-    /// The system refuses.
     #[error("cannot read {}: {source}", path.display())]
     Io {
-        /// The slot's file.
         path: PathBuf,
-        /// The system's answer.
         source: io::Error,
     },
-    /// It is not what was written.
-    #[error("{} is damaged; assign a configuration anew, and look after the disk", _0.display())]
+    #[error("{} is damaged; assign the configuration again, and check the disk", _0.display())]
     Damaged(PathBuf),
-    /// It is another one.
-    #[error("{} holds another document than the record says", _0.display())]
+    #[error("{} contains a different document than the trial record expects", _0.display())]
     Other(PathBuf),
 }
 
-/// The directory of the slots. Its files have one owner: the process that holds the data directory's lock.
+/// The directory with the slots and the trial record. Only the process that holds the data directory's lock may write
+/// to it.
 #[derive(Clone, Debug)]
 pub struct Slots {
     dir: PathBuf,
 }
 
 impl Slots {
-    /// Uses `dir`, and makes it if it is not there.
+    /// Opens `dir`, creating it if necessary.
     pub fn open(dir: &Path) -> io::Result<Self> {
         files::create_dir_durable(dir)?;
         Ok(Self { dir: dir.to_owned() })
     }
 
-    /// What is there. Damage is part of the answer; an error is a disk that does not answer, and nothing may be decided then.
+    /// Reads the record and both slots. Damaged files are part of the result. An error means that the disk is
+    /// unreadable, and nothing may be decided.
     pub fn find(&self) -> io::Result<Found> {
         let record = match read_at_most(&self.record_path(), RECORD_BYTES_MAX) {
             Ok(Some(bytes)) => Record::decode(&bytes).map(Some),
@@ -65,15 +63,16 @@ impl Slots {
             Err(e) if e.raw_os_error() == Some(libc::EIO) => Err(RecordError::Damaged),
             Err(e) => return Err(e),
         };
-        // A sector that cannot be read is damage of its slot; the other one may be well.
+        // An unreadable sector damages only its own slot; the other slot may be intact.
         let stored = |slot| self.load(slot).ok().map(|(stored, _)| stored);
         Ok(Found { record, slots: [stored(Slot::A), stored(Slot::B)] })
     }
 
-    /// Puts a document into a slot, durably; a record first if there is none, so that a filled slot without one is a loss.
+    /// Durably writes a document to a slot. Creates the record first if it is missing, so that a filled slot without a
+    /// record always indicates data loss.
     pub fn write(&self, slot: Slot, number: Number, digest: Digest, document: &[u8]) -> io::Result<()> {
         if document.len() > DOCUMENT_BYTES_MAX {
-            let message = format!("the document has {} bytes, at most {DOCUMENT_BYTES_MAX} fit", document.len());
+            let message = format!("the document has {} bytes, the limit is {DOCUMENT_BYTES_MAX}", document.len());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
         if !self.record_path().try_exists()? {
@@ -84,13 +83,13 @@ impl Slots {
         files::replace(&self.slot_path(slot), &bytes)
     }
 
-    /// The document that a slot holds, which must be `digest`'s.
+    /// Reads the document in `slot`, and fails unless it has the expected `digest`.
     pub fn read(&self, slot: Slot, digest: &Digest) -> Result<Vec<u8>, SlotError> {
         let (stored, document) = self.load(slot)?;
         if stored.digest == *digest { Ok(document) } else { Err(SlotError::Other(self.slot_path(slot))) }
     }
 
-    /// Replaces the record, durably.
+    /// Durably replaces the trial record.
     pub fn persist(&self, record: &Record) -> io::Result<()> {
         files::replace(&self.record_path(), &record.encode())
     }
@@ -117,7 +116,7 @@ impl Slots {
     }
 }
 
-/// The file's bytes; `None`: there are more.
+/// Reads a file. Returns `None` if it is larger than `most` bytes.
 fn read_at_most(path: &Path, most: usize) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     let limit = u64::try_from(most).unwrap_or(u64::MAX).saturating_add(1);
@@ -125,7 +124,7 @@ fn read_at_most(path: &Path, most: usize) -> io::Result<Option<Vec<u8>>> {
     Ok((bytes.len() <= most).then_some(bytes))
 }
 
-/// The first line, as there is exactly one for a document.
+/// Builds a slot's header line. The format is canonical, so parsing can verify a header by rebuilding it.
 fn header(number: Number, digest: &Digest, document: &[u8]) -> String {
     let mut crc = crc32fast::Hasher::new();
     [&number.n.to_le_bytes(), &digest[..], document].into_iter().for_each(|part| crc.update(part));

@@ -1,24 +1,23 @@
-//! What runs after the process has started, from what is on disk. [pure]
+//! Restores the trial state machine from disk at startup, and decides which configuration runs first. [pure]
 
 use super::machine::{Machine, Phase, turn_after};
 use super::record::{Config, Failure, Outcome, Place, Reason, Record, RecordError, Slot, Stage};
 use super::{Action, Digest, Millis, Number, Policy, STARTS_MAX};
 
-/// A document that a slot holds, whole.
+/// Identifies an intact document in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
-    /// The assignment that it was written for.
+    /// The assignment for which the document was written.
     pub number: Number,
-    /// Which it is.
     pub digest: Digest,
 }
 
-/// What the disk holds.
+/// The trial record and the slots, as read from disk at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The record; `None`: there is no file.
+    /// The record, or `Ok(None)` if its file does not exist.
     pub record: Result<Option<Record>, RecordError>,
-    /// Slots A and B; `None`: empty or damaged.
+    /// Slots A and B. An entry is `None` if the slot is empty or damaged.
     pub slots: [Option<Stored>; 2],
 }
 
@@ -36,10 +35,11 @@ impl Found {
 }
 
 impl Machine {
-    /// Begins with what is on disk; nothing runs before the first [`Action::Apply`].
+    /// Restores the state machine from the files on disk. Nothing runs before the first [`Action::Apply`].
     ///
-    /// A record that is damaged, or gone while a slot is filled, leaves the local file, a report that says so, and the
-    /// numbers below the newest slot's taken: the cloud's current assignment is tried as if it were new.
+    /// If the record is damaged, or missing while a slot is filled, the local configuration runs and a fallback is
+    /// reported. Numbers below the newest slot's count as decided, so the cloud's current assignment is tried as if it
+    /// were new.
     pub fn start(policy: Policy, found: &Found, now: Millis) -> (Self, Vec<Action>) {
         let newest = found.slots.iter().flatten().map(|s| s.number).max();
         let mut machine = match (&found.record, newest) {
@@ -47,8 +47,8 @@ impl Machine {
             (Ok(None), None) => Self::new(policy, Record::default(), false),
             (lost, newest) => {
                 let mut machine = Self::new(policy, Record::default(), false);
-                let why = lost.as_ref().err().map_or("the record of the trial is gone".to_owned(), ToString::to_string);
-                let failure = Failure::new(Reason::RecordDamaged, format!("{why}; the local file runs"));
+                let why = lost.as_ref().err().map_or("the trial record is missing".to_owned(), ToString::to_string);
+                let failure = Failure::new(Reason::RecordDamaged, format!("{why}; running the local configuration"));
                 machine.record.settled = newest.unwrap_or_default().before();
                 machine.record.report(newest.unwrap_or_default(), Outcome::Fallback, Some(failure));
                 machine.changed();
@@ -68,10 +68,10 @@ impl Machine {
         let committed = self.record.committed;
         if !found.holds(&committed.place) {
             let failure =
-                Failure::new(Reason::SlotDamaged, "the committed document cannot be read; the local file runs");
+                Failure::new(Reason::SlotDamaged, "the committed document cannot be read; running the local configuration");
             self.record.report(committed.number, Outcome::Fallback, Some(failure));
             self.record.committed = Config { number: Number::default(), place: Place::Local };
-            // Nothing newer was decided, so the same assignment may come again.
+            // No newer assignment was decided, so allow the same one to be accepted again.
             if self.record.settled == committed.number {
                 self.record.settled = committed.number.before();
             }
@@ -86,7 +86,7 @@ impl Machine {
             self.settle(Outcome::Reverted, Some(failure));
             return;
         }
-        // What needs the network at the start, a modem above all, may take longer than the confirm time.
+        // After a restart the network, especially a modem, may need longer than the trial timeout to come up.
         candidate.grounded = false;
         if candidate.stage == Stage::Waiting {
             let soon = self.policy.confirm_ms.saturating_add(self.policy.control_ms);
@@ -95,7 +95,7 @@ impl Machine {
             return;
         }
         if candidate.starts >= STARTS_MAX {
-            let detail = format!("the process has been started more than {STARTS_MAX} times during the trial");
+            let detail = format!("the process was started more than {STARTS_MAX} times during the trial");
             self.settle(Outcome::Reverted, Some(Failure::new(Reason::TooManyStarts, detail)));
             return;
         }

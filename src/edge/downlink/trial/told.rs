@@ -1,4 +1,4 @@
-//! The outcome of a trial as the cloud is told. [pure]
+//! Converts the outcome of a trial into the report format that is sent to the cloud. [pure]
 
 use super::record::{Outcome, Report};
 use tidegate_fleet::report::{self, What};

@@ -1,4 +1,4 @@
-//! The scoring as a whole, against models that do as the test says; `onnx` against real ones.
+//! Tests scoring end to end with scripted models. The `onnx` module uses real ones.
 
 mod switch;
 mod trouble;
@@ -21,7 +21,7 @@ use tidegate_common::observe::metrics::Metrics;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Inference as Config;
 
-/// A gateway's models: each file says in words how its model behaves.
+/// Test fixture with a gateway's models. Each model file is a short script.
 pub(crate) struct Site {
     pub config: EdgeConfig,
     pub metrics: Metrics,
@@ -29,7 +29,7 @@ pub(crate) struct Site {
     dir: tempfile::TempDir,
 }
 
-/// All is proven, and files that are forged are found out when they are read.
+/// Treats versions below `UNPROVEN` as verified, and detects forged files when they are read.
 struct AllButLies;
 
 impl Proofs for AllButLies {
@@ -42,13 +42,13 @@ impl Proofs for AllButLies {
     }
 }
 
-/// Versions from this one on are not proven.
+/// The first version that is not verified.
 pub(super) const UNPROVEN: u64 = 1000;
 
-/// A file that is not what was proven.
+/// File contents that fail verification.
 pub(super) const FORGED: &[u8] = b"times 1000";
 
-/// "times 2", "nan", "panic", "sleep 50", "hang", "fail above 3".
+/// A scripted model: "times 2", "nan", "panic", "sleep 50", "hang" or "fail above 3".
 pub(super) struct Words {
     columns: usize,
     text: String,
@@ -69,7 +69,7 @@ impl Engine for Words {
         let sums = || rows.chunks(self.columns).map(|row| row.iter().sum::<f32>());
         let (verb, number) = self.text.split_once(' ').unwrap_or((&self.text, "0"));
         let number: f32 = number.parse().unwrap();
-        // What is loaded is tried out on zeros: there it is harmless.
+        // Loading tests a model on all-zero input, so the script behaves normally for that input.
         let tried = rows.iter().all(|number| *number == 0.0);
         match verb {
             "times" => Ok(sums().map(|sum| sum * number).collect()),
@@ -112,7 +112,7 @@ impl Site {
         Self { config, metrics, inference, dir }
     }
 
-    /// Puts a version there and leads `link` to it, as the store of models does.
+    /// Writes a version and points `link` at it, as the model store does.
     pub fn switch(&self, link: &str, version: u64, file: &[u8]) {
         let dir = self.dir.path().join("models/anomaly");
         fs::create_dir_all(dir.join(version.to_string())).unwrap();
@@ -130,7 +130,7 @@ impl Site {
         self.dir.path()
     }
 
-    /// Takes the configuration into effect, and looks at the links.
+    /// Applies the configuration and rereads the model links.
     pub async fn set(&self) {
         self.inference.set(&self.config).await;
     }
@@ -144,7 +144,6 @@ impl Site {
         scored.events.pop().unwrap()
     }
 
-    /// The value of a metric.
     pub fn metric(&self, line: &str) -> u64 {
         let text = self.metrics.text().unwrap();
         let found = text.lines().find_map(|l| l.strip_prefix(&format!("tidegate_inference_{line} ")));
@@ -169,7 +168,7 @@ pub(super) fn attribute<'e>(event: &'e Event, name: &str) -> Option<&'e str> {
     event.extensions.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
 }
 
-/// Model and score, then those of the candidate.
+/// Returns the model and score attributes, followed by the shadow model's.
 pub(super) fn said(event: &Event) -> [Option<&str>; 4] {
     [MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE].map(|name| attribute(event, name))
 }

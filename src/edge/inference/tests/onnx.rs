@@ -1,4 +1,4 @@
-//! Against real models: those of `tests/models`, made by the script there.
+//! Tests scoring with the real models in `tests/models`, which the script in that directory generates.
 
 use serde_json::Value;
 
@@ -68,7 +68,7 @@ fn no_bytes_bring_the_loader_down() {
     let good = file("forest.onnx");
     assert!(BUILT_IN(b"", &shape(2)).is_err());
     for cut in (0..good.len()).step_by(97) {
-        // Some of them are models that end early: what matters is that there is an answer.
+        // Some truncated files are still valid models; the test only requires that the call returns.
         let _ = BUILT_IN(&good[..cut], &shape(2)).map(|mut model| model.run(&[0.0, 0.0], 1));
     }
 }

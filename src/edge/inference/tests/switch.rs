@@ -1,4 +1,4 @@
-//! Versions come and go while events are scored.
+//! Tests switching model versions while events are scored.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -90,8 +90,8 @@ async fn a_score_above_the_threshold_makes_one_alarm() {
     assert_eq!(again, alarms, "the outbox knows it by source and id");
 }
 
-/// Events in which the scores say which version has made them, while versions change. `INFERENCE_SECONDS` and
-/// `INFERENCE_RATE` make it a measurement; `cargo test --release` for figures.
+/// Each score identifies the version that produced it. To use this test as a benchmark, set `INFERENCE_SECONDS` and
+/// `INFERENCE_RATE` and run `cargo test --release`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_event_is_lost_or_unscored_while_versions_change() {
     let site = Site::new(vec![anomaly()]);
@@ -109,7 +109,8 @@ fn setting(name: &str, default: f64) -> f64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().unwrap())
 }
 
-/// Scores events, a few of one sender at a time as the listener does, and switches ten times meanwhile. Prints what it saw.
+/// Scores events in small per-sender batches, as the listener does, while switching versions ten times. Prints the
+/// results.
 pub(super) async fn under_load(site: &Site, file: &dyn Fn(u64) -> Vec<u8>, seconds: f64, rate: f64) -> Report {
     const TOGETHER: usize = 5;
     let (seconds, rate) = (setting("INFERENCE_SECONDS", seconds), setting("INFERENCE_RATE", rate));

@@ -1,4 +1,5 @@
-//! Models that fail, hang or say nonsense: the event goes on, in time, and a metric says why.
+//! Tests models that fail, hang or return invalid scores: the event still passes on time, and a metric records the
+//! reason.
 
 use std::time::{Duration, Instant};
 
@@ -58,7 +59,7 @@ async fn a_slow_model_holds_events_for_their_time_and_is_then_left_alone() {
     for _ in 0..50 {
         assert_eq!(said(&site.score_one(1.0, 2.0).await), [None; 4]);
     }
-    // Fifty times the limit would be 1.5 s. Nothing is asserted about this machine but that it is not that slow.
+    // Fifty timeouts would take 1.5 s. The only timing assumption is that the machine is faster than that.
     let (late, resting) = (site.unscored("active", "late"), site.unscored("active", "resting"));
     println!("{late} late, {resting} passed at once, {:?} in all", begun.elapsed());
     assert_eq!(late + resting, 50);
@@ -104,13 +105,13 @@ async fn only_what_is_proven_is_run_and_only_the_bytes_that_were() {
     assert_eq!(said(&site.score_one(1.0, 2.0).await), [Some("anomaly@1"), Some("3"), None, None]);
     assert_eq!(site.metric("load_failures_total{model=\"anomaly\",role=\"active\"}"), 0, "it may be proven yet");
     let unproven = site.inference.check("anomaly", UNPROVEN, Duration::ZERO).await.unwrap_err();
-    assert!(unproven.contains("not proven"), "{unproven}");
-    // What was proven, and is another file now.
+    assert!(unproven.contains("not verified"), "{unproven}");
+    // The file was replaced after verification.
     site.switch("current", 2, FORGED);
     site.set().await;
     assert_eq!(said(&site.score_one(1.0, 2.0).await)[0], Some("anomaly@1"));
     assert_eq!(site.inference.check("anomaly", 2, Duration::ZERO).await, Err("it is forged".to_owned()));
-    // Before anybody says what is proven nothing is.
+    // No version counts as verified until a verifier is set.
     let silent = Inference::with(words, &site.config, &Metrics::default());
     silent.set(&site.config).await;
     assert_eq!(said(&silent.begin(vec![event("1", 1.0, 2.0)]).finish().await.events[0]), [None; 4]);
@@ -142,7 +143,7 @@ async fn an_event_without_room_goes_on_as_it_is() {
     assert_eq!((site.unscored("active", "no-room"), site.unscored("active", "too-large")), (1, 1));
 }
 
-/// What the check says of `file`, while events come, which is all that a gateway has to go by.
+/// Returns the health check result for `file` under live events, which are the gateway's only evidence.
 async fn checked(file: &[u8], config: Config) -> Result<(), String> {
     let site = with(b"times 1", config).await;
     assert_eq!(

@@ -1,16 +1,17 @@
-//! MQTT packets as a client sends and gets them, for 3.1.1 and 5.0 alike. [pure]
+//! Encodes and decodes the client side of MQTT 3.1.1 and 5.0. [pure]
 //!
-//! Only `rumqttc`'s packets are used, not its event loops. What those do, read in 0.25.1 (`state.rs`, `eventloop.rs`,
-//! `v5/…`) and seen with mosquitto 2.0.11:
-//! - They take one request at a time, each with a flush of its own, and up to nine packets in the same time. So acknowledgements
-//!   fall behind without bound under load: 1,700 after a second, and all of these messages come again after a kill.
-//! - They cannot stop reading and go on acknowledging and pinging.
-//! - PUBREL for a packet id that this event loop has not seen is an error that ends the connection; after a reconnect the broker
-//!   sends just that (MQTT 3.1.1 §4.4), and so a QoS 2 message caught between PUBREC and PUBREL ends every connection.
-//! - A collision of outgoing packet ids ends in `CollisionTimeout` again and again.
-//! - In 5.0, `flush` has no time limit and topic aliases are not resolved.
+//! Only the packet types of `rumqttc` are used. Its event loops have these problems, found by reading 0.25.1
+//! (`state.rs`, `eventloop.rs`, `v5/…`) and observed with mosquitto 2.0.11:
+//! - They handle one request at a time, each with its own flush, but read up to nine packets in the same time. Under
+//!   load, acknowledgments fall behind without bound (1,700 after one second), and all those messages are redelivered
+//!   after a kill.
+//! - They cannot pause reading while still acknowledging and pinging.
+//! - A PUBREL for a packet ID that the event loop has not seen is a fatal error. The broker sends exactly that after a
+//!   reconnect (MQTT 3.1.1 §4.4), so a QoS 2 message caught between PUBREC and PUBREL breaks every connection.
+//! - A collision of outgoing packet IDs causes `CollisionTimeout` repeatedly.
+//! - In 5.0, `flush` has no timeout and topic aliases are not resolved.
 //!
-//! With the packets alone: PUBREC is sent when the message is on disk, PUBREL is answered with PUBCOMP whatever it is for.
+//! The bridge sends PUBREC once the message is on disk, and answers every PUBREL with PUBCOMP, whatever its packet ID.
 
 use bytes::{Bytes, BytesMut};
 use rumqttc::v5::mqttbytes::{self as v5_bytes, v5};
@@ -21,87 +22,82 @@ use tidegate_config::edge::BridgeVersion;
 use tidegate_mqtt::broker::record::Message;
 use tidegate_mqtt::packet::{Oversized, Properties, Publish, QoS, Version};
 
-/// Largest packet taken. In 5.0 the broker is told and drops what is larger (§3.1.2.11.4); in 3.1.1 a larger message is acknowledged and
-/// dropped here, or it would come first on every connection.
+/// Maximum size of an incoming packet in bytes.
+///
+/// An MQTT 5.0 broker is given this limit and drops larger packets itself (§3.1.2.11.4). In 3.1.1, the bridge
+/// acknowledges and drops a larger message, which would otherwise be redelivered first on every connection.
 pub const PACKET_BYTES_MAX: u32 = 16 << 20;
 
-/// What CONNECT says.
+/// Parameters of the CONNECT packet.
 #[derive(Clone)]
 pub struct Login {
-    /// Client id.
     pub client_id: String,
-    /// In seconds.
     pub keep_alive_s: u16,
-    /// User name and password.
     pub credentials: Option<(String, String)>,
-    /// Most messages of QoS 1 and 2 without our acknowledgement (5.0).
+    /// Receive Maximum (MQTT 5.0): the limit on unacknowledged QoS 1 and 2 messages.
     pub receive_max: u16,
 }
 
-/// A packet from the other broker.
+/// A decoded packet from the remote broker.
 #[derive(Debug)]
 pub enum Incoming {
-    /// CONNACK that lets us in.
+    /// A CONNACK that accepts the connection.
     Connected {
-        /// It has kept our session.
+        /// Whether the broker resumed an existing session.
         session_present: bool,
-        /// It wants another keep-alive, in seconds (5.0).
+        /// Server Keep Alive in seconds (MQTT 5.0), which overrides the requested value.
         keep_alive_s: Option<u16>,
     },
-    /// CONNACK that does not: its reason, and what helps.
+    /// A CONNACK that rejects the connection, with the reason and a suggested remedy.
     Refused(String, &'static str),
-    /// PUBLISH.
     Message(Box<Delivery>),
-    /// PUBLISH that is larger than [`PACKET_BYTES_MAX`]: without its payload, and the bytes of its packet.
+    /// A PUBLISH larger than [`PACKET_BYTES_MAX`], without its payload, and the packet size in bytes.
     Oversized(Box<Delivery>, usize),
-    /// SUBACK: of each filter in order the granted QoS, or why not.
+    /// A SUBACK with the granted QoS or the failure reason for each filter, in request order.
     Subscribed(Vec<Result<u8, String>>),
-    /// PUBREL: wants PUBCOMP.
+    /// A PUBREL with its packet ID, to be answered with PUBCOMP.
     Released(u16),
-    /// DISCONNECT (5.0), with its reason.
+    /// A DISCONNECT from the broker (MQTT 5.0), with its reason.
     Closed(String),
-    /// PINGRESP.
     Answered,
-    /// UNSUBACK.
     Other,
 }
 
-/// A message from the other broker.
+/// A PUBLISH received from the remote broker.
 #[derive(Debug)]
 pub struct Delivery {
-    /// `None`: QoS 0.
+    /// Identifies the message in its acknowledgment. `None` for QoS 0.
     pub handle: Option<Handle>,
-    /// Sent before.
+    /// The DUP flag: the broker may have sent this message before.
     pub dup: bool,
-    /// The message. It has memory of its own: whoever keeps it long does not keep all that was read with it.
+    /// The message, copied out of the read buffer so that holding it does not keep the whole buffer alive.
     pub message: Message,
 }
 
-/// What is no packet.
+/// Error from encoding or decoding an MQTT packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bad {
-    /// Larger than [`PACKET_BYTES_MAX`].
     TooLarge(usize),
-    /// Breaks the protocol, and how.
+    /// The packet violates the protocol, as described by the string.
     Broken(String),
 }
 
-/// What helps against a refusal.
-pub const CREDENTIALS: &str = "check bridge.user_name and bridge.password_file, and what that broker lets us do";
-const CLIENT_ID: &str = "set another bridge.client_id";
-const VERSION: &str = "set bridge.version to what that broker speaks";
-const LATER: &str = "it is tried again";
+/// Remedy shown when the remote broker rejects the login.
+pub const CREDENTIALS: &str = "check bridge.user_name, bridge.password_file and the user's permissions on the remote broker";
+const CLIENT_ID: &str = "set a different bridge.client_id";
+const VERSION: &str = "set bridge.version to an MQTT version that the remote broker supports";
+const LATER: &str = "no action is needed if this is temporary";
 
-/// Packet ids of ours. One SUBSCRIBE at most waits for its answer, and nothing waits for UNSUBACK.
+/// Fixed packet IDs are enough: at most one SUBSCRIBE is outstanding, and UNSUBACK is ignored.
 const SUBSCRIBE_ID: u16 = 1;
 const UNSUBSCRIBE_ID: u16 = 2;
 
-/// Writes and reads packets of one version.
+/// Encoder and decoder for one MQTT protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Codec(pub BridgeVersion);
 
 impl Codec {
-    /// CONNECT to a session that stays.
+    /// Encodes a CONNECT that requests a persistent session.
     pub fn connect(self, login: Login, out: &mut BytesMut) -> Result<(), Bad> {
         let Login { client_id, keep_alive_s: keep_alive, credentials, receive_max } = login;
         match self.0 {
@@ -113,7 +109,7 @@ impl Codec {
             }
             BridgeVersion::V5 => {
                 let properties = v5::ConnectProperties {
-                    // Never (§3.1.2.11.2): what the other broker keeps for us may wait for weeks.
+                    // The session never expires (§3.1.2.11.2), because queued messages may have to wait for weeks.
                     session_expiry_interval: Some(u32::MAX),
                     receive_maximum: Some(receive_max),
                     max_packet_size: Some(PACKET_BYTES_MAX),
@@ -127,7 +123,7 @@ impl Codec {
         }
     }
 
-    /// PUBACK or PUBREC.
+    /// Encodes a PUBACK for QoS 1 or a PUBREC for QoS 2.
     pub fn ack(self, handle: Handle, out: &mut BytesMut) -> Result<(), Bad> {
         let id = handle.packet_id;
         match (self.0, handle.exactly_once) {
@@ -138,7 +134,6 @@ impl Codec {
         }
     }
 
-    /// PUBCOMP.
     pub fn complete(self, packet_id: u16, out: &mut BytesMut) -> Result<(), Bad> {
         match self.0 {
             BridgeVersion::V311 => write_v4(&V4Packet::PubComp(v4::PubComp::new(packet_id)), out),
@@ -146,7 +141,7 @@ impl Codec {
         }
     }
 
-    /// One SUBSCRIBE. In 5.0 retained messages are only asked for where the subscription is new.
+    /// Encodes one SUBSCRIBE for all `filters`. In MQTT 5.0, it requests retained messages only for new subscriptions.
     pub fn subscribe(self, filters: &[String], exactly_once: bool, out: &mut BytesMut) -> Result<(), Bad> {
         match self.0 {
             BridgeVersion::V311 => {
@@ -166,7 +161,6 @@ impl Codec {
         }
     }
 
-    /// One UNSUBSCRIBE.
     pub fn unsubscribe(self, filters: Vec<String>, out: &mut BytesMut) -> Result<(), Bad> {
         let pkid = UNSUBSCRIBE_ID;
         match self.0 {
@@ -177,7 +171,6 @@ impl Codec {
         }
     }
 
-    /// PINGREQ.
     pub fn ping(self, out: &mut BytesMut) -> Result<(), Bad> {
         match self.0 {
             BridgeVersion::V311 => write_v4(&V4Packet::PingReq, out),
@@ -185,7 +178,7 @@ impl Codec {
         }
     }
 
-    /// DISCONNECT; the session stays.
+    /// Encodes a normal DISCONNECT, which leaves the session on the broker.
     pub fn disconnect(self, out: &mut BytesMut) -> Result<(), Bad> {
         match self.0 {
             BridgeVersion::V311 => write_v4(&V4Packet::Disconnect, out),
@@ -196,8 +189,9 @@ impl Codec {
         }
     }
 
-    /// Takes the next packet out of `input` like [`Codec::read`], and a message that is too large as [`Incoming::Oversized`]. While that
-    /// comes it is in `oversized`, and its payload is thrown away.
+    /// Like [`Codec::read`], but returns a PUBLISH that is too large as [`Incoming::Oversized`].
+    ///
+    /// `oversized` tracks such a packet across calls while its payload is discarded.
     pub fn read_or_discard(
         self,
         input: &mut BytesMut,
@@ -214,7 +208,7 @@ impl Codec {
         Ok(message.map(|(message, bytes)| Incoming::Oversized(Box::new(without_payload(message)), bytes)))
     }
 
-    /// Takes the next packet out of `input`; `None`: it is not all there.
+    /// Decodes and removes the next packet from `input`. Returns `None` if the packet is incomplete.
     pub fn read(self, input: &mut BytesMut) -> Result<Option<Incoming>, Bad> {
         match self.0 {
             BridgeVersion::V311 => match V4Packet::read(input, PACKET_BYTES_MAX as usize) {
@@ -304,14 +298,14 @@ fn of_v4(packet: V4Packet) -> Result<Incoming, Bad> {
                 .iter()
                 .map(|code| match code {
                     v4::SubscribeReasonCode::Success(qos) => Ok(*qos as u8),
-                    v4::SubscribeReasonCode::Failure => Err("without a reason (3.1.1 has none)".to_owned()),
+                    v4::SubscribeReasonCode::Failure => Err("no reason given (MQTT 3.1.1 has no reason codes)".to_owned()),
                 })
                 .collect(),
         ),
         V4Packet::PubRel(pubrel) => Incoming::Released(pubrel.pkid),
         V4Packet::PingResp => Incoming::Answered,
         V4Packet::UnsubAck(_) => Incoming::Other,
-        other => return Err(Bad::Broken(format!("a packet that no client gets: {other:?}"))),
+        other => return Err(Bad::Broken(format!("unexpected packet for a client: {other:?}"))),
     })
 }
 
@@ -333,11 +327,11 @@ fn of_v5(packet: v5::Packet) -> Result<Incoming, Bad> {
         v5::Packet::Disconnect(disconnect) => {
             let words = disconnect.properties.and_then(|p| p.reason_string);
             let words = words.map_or(String::new(), |words| format!(" ({words})"));
-            Incoming::Closed(format!("it says {:?}{words}", disconnect.reason_code))
+            Incoming::Closed(format!("the broker sent DISCONNECT with reason {:?}{words}", disconnect.reason_code))
         }
         v5::Packet::PingResp(_) => Incoming::Answered,
         v5::Packet::UnsubAck(_) => Incoming::Other,
-        other => return Err(Bad::Broken(format!("a packet that no client gets: {other:?}"))),
+        other => return Err(Bad::Broken(format!("unexpected packet for a client: {other:?}"))),
     })
 }
 
@@ -358,10 +352,10 @@ fn connack_v5(connack: v5::ConnAck) -> Incoming {
 }
 
 fn delivery_v5(publish: v5::Publish) -> Result<Delivery, Bad> {
-    let topic = std::str::from_utf8(&publish.topic).map_err(|_| Bad::Broken("a topic that is not UTF-8".to_owned()))?;
+    let topic = std::str::from_utf8(&publish.topic).map_err(|_| Bad::Broken("the topic is not valid UTF-8".to_owned()))?;
     if topic.is_empty() {
-        // Only with an alias, and none was offered (§3.1.2.11.5).
-        return Err(Bad::Broken("a message without a topic".to_owned()));
+        // An empty topic requires a topic alias, and the bridge allows none (§3.1.2.11.5).
+        return Err(Bad::Broken("the PUBLISH has an empty topic".to_owned()));
     }
     Ok(Delivery {
         handle: handle(publish.pkid, publish.qos as u8),
@@ -463,7 +457,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4096))]
 
-        /// The packets are a dependency's: whatever comes, they must not panic nor loop.
+        /// A dependency parses the packets, and must not panic or loop on any input.
         #[test]
         fn noise_never_panics(first in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80)) {
             for codec in BOTH {

@@ -1,5 +1,6 @@
-//! One connection to the other broker: made within a bound, read, written and pinged, all of it so that a caller may stop waiting
-//! at any point and come back.
+//! A bridge's connection to the remote broker: connects with a timeout, reads, writes and sends pings.
+//!
+//! Reads and writes are cancel safe, so the caller can use them in `select!`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,78 +18,81 @@ use super::error::BridgeError;
 use super::window::Window;
 use tidegate_mqtt::packet::Oversized;
 
-/// Time for name, TCP, TLS and CONNACK.
+/// Timeout for DNS, the TCP and TLS handshakes, and the CONNACK together.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
-/// While so much waits for the other broker to read it, nothing is taken from there: who does not take
-/// acknowledgements gets no more of them. (A window of acknowledgements may come on top.)
+/// Unsent bytes at which the bridge stops processing input, so that acknowledgments cannot pile up for a broker that
+/// does not read. One window of acknowledgments may be added on top.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
-/// Read at once.
+/// Free space reserved in the input buffer before each read, in bytes.
 const READ_BYTES: usize = 16 << 10;
 
-/// So much, or up to twice as much, is read ahead while nothing can be taken: a disk that is slow for a moment must not fill
-/// the other broker's queue.
+/// Bytes to read ahead while no messages can be accepted, so that a briefly slow disk does not fill the remote broker's
+/// queue. The buffer may reach twice this size.
 const AHEAD_BYTES_MAX: usize = 4 << 20;
 
-/// A ping goes out at each of so many messages of QoS 0, unless one is on its way: its answer waits behind all that waits for us.
+/// Number of QoS 0 messages after which a ping is sent, unless one is outstanding. The response queues behind all
+/// pending messages, so it measures the remote backlog.
 const PING_EVERY: u32 = 100;
 
-/// So many messages of QoS 0 before that answer, and mosquitto was about to throw away some (`max_queued_messages`, 1000 unless set).
+/// Number of QoS 0 messages ahead of a ping response that shows mosquitto is close to dropping packets
+/// (`max_queued_messages`, 1000 by default).
 const BEHIND_MAX: u32 = 800;
 
-/// If it comes sooner, the network is fast: all of a burst was on its way before the ping, and did not wait there.
+/// Minimum ping round trip that indicates a backlog. With a faster response, the burst was already in flight before the
+/// ping and was not queued at the broker.
 const BEHIND_TIME: Duration = Duration::from_secs(1);
 
-/// An answer that is missing for so long, while other packets come, was thrown away itself.
+/// Time after which a ping response is assumed to have been dropped by the broker, if other packets keep arriving.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-/// Data that the other machine does not acknowledge for so long ends the connection (TCP_USER_TIMEOUT): a dead link is found
-/// also while nothing is read.
+/// `TCP_USER_TIMEOUT` of the socket. It detects a dead link even while reading is paused.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(30);
 
-/// Where to and how.
+/// Address and options for connecting to the remote broker.
 pub struct Target {
-    /// `bridge.url`, for errors.
+    /// The configured `bridge.url`, used in error messages.
     pub url: String,
-    /// Without brackets.
+    /// Host name or IP address. An IPv6 address has no brackets.
     pub host: String,
     pub port: u16,
-    /// `None`: plain TCP.
+    /// TLS configuration, or `None` for plain TCP.
     pub tls: Option<Arc<ClientConfig>>,
     pub codec: Codec,
     pub login: Login,
 }
 
-/// TCP or TLS.
+/// A TCP or TLS byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A connection that the other broker has let in.
+/// An established MQTT client connection to the remote broker.
 pub struct Connection {
     url: String,
     codec: Codec,
     reader: ReadHalf<Box<dyn Stream>>,
     input: BytesMut,
-    /// A message that is too large, while it comes.
+    /// The oversized PUBLISH that is currently being discarded, if any.
     oversized: Option<Oversized>,
     writer: Writer,
-    /// The other broker has kept our session.
+    /// Whether the broker resumed an existing session.
     pub session_present: bool,
     keep_alive: Option<Duration>,
     ping_due: Instant,
-    /// When something came or was taken last, or could be read again.
+    /// Start of the silence timeout: the last time data arrived, a packet was processed, or reading was paused.
     heard: Instant,
-    /// Pings without an answer.
+    /// Number of outstanding pings.
     unanswered: u32,
-    /// Since when there has always been one.
+    /// Time since which a ping has been outstanding without interruption.
     asked: Instant,
-    /// Messages of QoS 0 since the last ping or its answer.
+    /// Number of QoS 0 messages since the last ping or ping response.
     unreliable: u32,
-    /// Packets were thrown away there, or reading ahead had to stop: they may have been.
+    /// Set when the broker may have dropped packets, because a ping response is missing or the read-ahead buffer filled
+    /// up.
     pub held_up: bool,
-    /// So much has waited there for a slow network that some may have been thrown away.
+    /// Set when a slow network caused a backlog at the broker that is large enough for packets to be dropped.
     pub fell_behind: bool,
 }
 
@@ -98,7 +102,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Cancelled, it goes on where it was.
+    /// Writes all buffered output. Cancel safe.
     async fn flush(&mut self) -> std::io::Result<()> {
         while !self.output.is_empty() {
             self.half.write_buf(&mut self.output).await?;
@@ -108,18 +112,18 @@ impl Writer {
 }
 
 impl Connection {
-    /// Connects and is let in, or says why not, within [`CONNECT_MAX`].
+    /// Connects and completes the MQTT handshake within [`CONNECT_TIMEOUT`].
     pub async fn open(target: Target) -> Result<Self, BridgeError> {
         let url = target.url.clone();
         let opened = timeout(CONNECT_MAX, Self::opened(target)).await;
-        let late = || unreachable(&url, format!("no answer within {} s", CONNECT_MAX.as_secs()));
+        let late = || unreachable(&url, format!("timed out after {} s", CONNECT_MAX.as_secs()));
         opened.unwrap_or_else(|_| Err(late()))
     }
 
     async fn opened(target: Target) -> Result<Self, BridgeError> {
         let Target { url, host, port, tls, codec, login } = target;
         let tcp = TcpStream::connect((host.as_str(), port)).await.map_err(|e| unreachable(&url, e.to_string()))?;
-        // Both only make it better; a system without them still works.
+        // Both socket options are only optimizations, so errors are ignored.
         let _ = tcp.set_nodelay(true);
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
@@ -146,12 +150,12 @@ impl Connection {
             Ok(Incoming::Refused(reason, way_out)) => {
                 Err(BridgeError::Refused { url: connection.url, reason, way_out })
             }
-            Ok(other) => Err(connection.lost(format!("it answers CONNECT with {other:?}"))),
+            Ok(other) => Err(connection.lost(format!("unexpected response to CONNECT: {other:?}"))),
             Err(e) => Err(e),
         }
     }
 
-    /// Over `stream`, before CONNECT.
+    /// Wraps a stream on which CONNECT has not been sent yet.
     pub fn new(url: String, codec: Codec, stream: Box<dyn Stream>) -> Self {
         let (reader, half) = tokio::io::split(stream);
         let now = Instant::now();
@@ -174,11 +178,12 @@ impl Connection {
         }
     }
 
-    /// The answer to CONNECT. What fails here is no connection that was lost.
+    /// Sends the buffered CONNECT and reads the response. I/O errors are reported as a failure to connect, not as a
+    /// lost connection.
     async fn first(&mut self) -> Result<Incoming, BridgeError> {
         let url = self.url.clone();
         let failed = |e: std::io::Error| match is_tls(&e) {
-            // In TLS 1.3 the refusal of our certificate comes after the handshake.
+            // In TLS 1.3, a rejected client certificate is only reported after the handshake.
             true => BridgeError::Handshake { url: url.clone(), reason: e.to_string() },
             false => unreachable(&url, e.to_string()),
         };
@@ -189,18 +194,19 @@ impl Connection {
             }
             self.input.reserve(READ_BYTES);
             if self.reader.read_buf(&mut self.input).await.map_err(failed)? == 0 {
-                return Err(unreachable(&url, "it closed the connection before it answered CONNECT".to_owned()));
+                return Err(unreachable(&url, "the broker closed the connection before sending CONNACK".to_owned()));
             }
         }
     }
 
-    /// What comes next. Meanwhile it writes what is to be written, pings, and reads ahead.
-    /// `take` false: nothing comes; only an error ends it. Cancelled, nothing is lost.
+    /// Returns the next packet, while also writing pending output, sending pings and reading ahead. Cancel safe.
+    ///
+    /// If `take` is `false`, no packet is processed and the call returns only on an error.
     pub async fn next(&mut self, take: bool) -> Result<Incoming, BridgeError> {
         loop {
             let take = take && self.writer.output.len() < OUTPUT_BYTES_MAX;
             if !take && !self.input.is_empty() {
-                // The answer may be there.
+                // The ping response may be in the unprocessed input, so restart its timer.
                 self.asked = Instant::now();
             }
             if take && let Some(packet) = self.read()? {
@@ -214,18 +220,18 @@ impl Connection {
             let read = take || self.input.len() < AHEAD_BYTES_MAX;
             if !read {
                 self.held_up = true;
-                // Who does not answer cannot be told from who is not listened to.
+                // While reading is paused, silence does not mean that the broker is dead.
                 self.heard = Instant::now();
             }
             if self.input.is_empty() && self.input.capacity() > 4 * READ_BYTES {
-                // Grown for a large message, or while nothing could be taken.
+                // Release a buffer that grew for a large message or during read-ahead.
                 self.input = BytesMut::new();
             }
             self.input.reserve(READ_BYTES);
             let silent = self.silent_at().filter(|_| read);
             tokio::select! {
                 got = self.reader.read_buf(&mut self.input), if read => match got {
-                    Ok(0) => return Err(self.lost("it closed the connection".to_owned())),
+                    Ok(0) => return Err(self.lost("closed by the broker".to_owned())),
                     Ok(_) => self.heard = Instant::now(),
                     Err(e) => return Err(self.lost(e.to_string())),
                 },
@@ -252,7 +258,8 @@ impl Connection {
         self.codec.ping(&mut self.writer.output).map_err(|bad| self.bad(bad))
     }
 
-    /// How far the other broker is behind with us: see the module `bridge`.
+    /// Uses pings to estimate the remote broker's backlog for this client. The `bridge` module documentation explains
+    /// why.
     fn look_behind(&mut self, packet: &Incoming) -> Result<(), BridgeError> {
         match packet {
             Incoming::Answered => {
@@ -273,15 +280,16 @@ impl Connection {
 
     fn read(&mut self) -> Result<Option<Incoming>, BridgeError> {
         self.codec.read_or_discard(&mut self.input, &mut self.oversized).map_err(|bad| {
-            // What follows is not to be trusted.
+            // After a decoding error, the rest of the input cannot be trusted.
             self.input.clear();
             self.oversized = None;
             self.bad(bad)
         })
     }
 
-    /// When the connection ends: the next message of what was read ahead. Other packets are passed over; a PUBREL without
-    /// PUBCOMP comes again.
+    /// Returns the next buffered message after the connection has ended.
+    ///
+    /// Other packets are skipped. The broker resends a PUBREL that got no PUBCOMP.
     pub fn read_ahead(&mut self) -> Option<Delivery> {
         while let Ok(Some(packet)) = self.read() {
             if let Incoming::Message(delivery) = packet {
@@ -291,12 +299,12 @@ impl Connection {
         None
     }
 
-    /// All that came is taken, and nothing more has come for so long.
+    /// Returns whether all input is processed and nothing has arrived for `span`.
     pub fn is_idle(&self, span: Duration) -> bool {
         self.input.is_empty() && self.heard.elapsed() >= span
     }
 
-    /// Acknowledges what `window` says, in order. [`Connection::next`] writes it.
+    /// Queues all acknowledgments that are due in `window`, in order. [`Connection::next`] writes them.
     pub fn acknowledge(&mut self, window: &mut Window) -> Result<(), BridgeError> {
         while let Some(handle) = window.next_ack() {
             self.codec.ack(handle, &mut self.writer.output).map_err(|bad| self.bad(bad))?;
@@ -305,7 +313,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Subscribes and unsubscribes; SUBACK comes if `subscribe` is not empty.
+    /// Queues an UNSUBSCRIBE and a SUBSCRIBE. A SUBACK follows only if `subscribe` is not empty.
     pub fn subscribe(
         &mut self,
         subscribe: &[String],
@@ -323,12 +331,12 @@ impl Connection {
         done.map_err(|bad| self.bad(bad))
     }
 
-    /// Writes what is to be written, says good-bye, and waits for the other broker to close the connection. The session stays.
+    /// Flushes pending output, sends DISCONNECT and waits for the broker to close the connection. The session persists.
     pub async fn close(mut self) -> Result<(), BridgeError> {
         self.codec.disconnect(&mut self.writer.output).map_err(|bad| self.bad(bad))?;
         self.writer.flush().await.map_err(|e| self.lost(e.to_string()))?;
         self.writer.half.shutdown().await.map_err(|e| self.lost(e.to_string()))?;
-        // Closed with something unread, a connection is reset, and the last acknowledgements may be lost with it.
+        // Closing a socket with unread data sends a TCP reset, which could discard the last acknowledgments.
         let _ = io::copy(&mut self.reader, &mut io::sink()).await;
         Ok(())
     }
@@ -337,20 +345,20 @@ impl Connection {
         self.ping_due = Instant::now() + self.keep_alive.unwrap_or_default();
     }
 
-    /// A ping goes out at every keep-alive, so the answer should be there within the next one.
+    /// Returns the time at which a silent broker counts as dead. A ping is sent every keep-alive interval, and its
+    /// response is due within the next one.
     fn silent_at(&self) -> Option<Instant> {
         self.keep_alive.map(|k| self.heard + k * 2 + Duration::from_secs(5))
     }
 
-    /// The connection ended.
     pub fn lost(&self, reason: String) -> BridgeError {
         BridgeError::Lost { url: self.url.clone(), reason }
     }
 
     fn bad(&self, bad: Bad) -> BridgeError {
         match bad {
-            Bad::TooLarge(bytes) => self.lost(format!("it sends a packet of {bytes} bytes that is no message")),
-            Bad::Broken(reason) => self.lost(format!("it breaks the protocol: {reason}")),
+            Bad::TooLarge(bytes) => self.lost(format!("the broker sent an oversized packet of {bytes} bytes that is not a PUBLISH")),
+            Bad::Broken(reason) => self.lost(format!("MQTT protocol violation: {reason}")),
         }
     }
 }
@@ -363,7 +371,7 @@ fn is_tls(e: &std::io::Error) -> bool {
     e.get_ref().is_some_and(|inner| inner.is::<rustls::Error>())
 }
 
-/// Waits until then; `None`: for ever.
+/// Sleeps until `at`, or forever if it is `None`.
 pub async fn until(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at).await,

@@ -1,5 +1,7 @@
-//! Messages that go round between brokers: what came by a bridge is marked when it is published here, and dropped when it comes
-//! back; where marks get lost (MQTT 3.1.1 has no user properties) what comes again and again is noticed. [pure]
+//! Detects messages that loop between brokers. [pure]
+//!
+//! Bridged messages are marked when they are published locally, and dropped if they come back. MQTT 3.1.1 has no user
+//! properties and loses the mark, so frequent repeats are detected as well.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -7,31 +9,32 @@ use std::time::Duration;
 
 use tidegate_mqtt::broker::record::Message;
 
-/// User property with the name of the node that published it.
+/// MQTT user property that names the gateway that republished a bridged message.
 pub const VIA: &str = "tidegate-via";
 
-/// So often the same message may come within [`SPAN`] and be a sensor that says "on" ten times a second. One that goes round
-/// comes a thousand times.
+/// Number of identical messages within [`SPAN`] that is still plausible, such as a sensor reporting "on" ten times a
+/// second. A looping message arrives about a thousand times.
 const TIMES_MAX: u32 = 100;
 
-/// See [`TIMES_MAX`].
+/// Length of the window in which identical messages are counted.
 const SPAN: Duration = Duration::from_secs(10);
 
-/// Most different messages that are counted in one span: those that go round are among the first that come in some span.
+/// Maximum number of distinct messages tracked per window. A looping message is among the first ones in some window, so
+/// it is still found.
 const COUNTED_MAX: usize = 1024;
 
-/// Marks a message that is published here.
+/// Marks a bridged message with this gateway's name before it is published locally.
 pub fn mark(message: &mut Message, node: &str) {
     message.properties.get_or_insert_default().user.push((VIA.to_owned(), node.to_owned()));
 }
 
-/// Whether we have published it.
+/// Returns whether `message` carries this gateway's mark, which means that it has looped back.
 pub fn is_ours(message: &Message, node: &str) -> bool {
     let user = message.properties.iter().flat_map(|properties| &properties.user);
     user.into_iter().any(|(name, value)| name == VIA && value == node)
 }
 
-/// How often the same messages came lately.
+/// Counts identical messages within a time window to detect loops.
 #[derive(Debug, Default)]
 pub struct Rounds {
     since: Duration,
@@ -40,7 +43,8 @@ pub struct Rounds {
 }
 
 impl Rounds {
-    /// A message came, at a time of the steady clock. `true`: this one has come suspiciously often. Once in each span.
+    /// Records a message at monotonic time `now`. Returns `true`, at most once per window, if the message repeats
+    /// suspiciously often.
     pub fn came(&mut self, digest: u64, now: Duration) -> bool {
         if now.saturating_sub(self.since) >= SPAN {
             (self.since, self.told) = (now, false);
@@ -78,7 +82,7 @@ mod tests {
     fn what_goes_round_is_noticed_once_in_each_span_and_what_is_counted_is_bounded() {
         let mut rounds = Rounds::default();
         let ms = Duration::from_millis;
-        // Ten a second may be.
+        // Ten repeats per second are tolerated.
         assert!((0..1_000).all(|n| !rounds.came(1, ms(n * 100))));
         let at = ms(200_000);
         let noticed: Vec<_> = (0..300).filter(|_| rounds.came(2, at)).collect();

@@ -1,69 +1,55 @@
-//! Why a bridge is not connected, in words for its operator: the thing, the reason, the way out.
+//! Connection errors of a bridge, worded for the operator.
 
 use std::path::PathBuf;
 
-/// Why there is no connection, or why it ended.
+/// Reason why a bridge cannot connect or lost its connection.
 #[derive(Debug, thiserror::Error)]
 pub enum BridgeError {
-    /// The password file.
-    #[error("bridge.password_file {}: {reason}", path.display())]
+    #[error("cannot use bridge.password_file {}: {reason}", path.display())]
     Password {
-        /// The file.
         path: PathBuf,
-        /// What happened.
         reason: String,
     },
-    /// Files for TLS.
+    /// A certificate or key file cannot be loaded.
     #[error("{0}")]
     Tls(#[from] tidegate_common::security::tls::TlsError),
-    /// No connection could be made.
-    #[error("cannot connect to {url}: {reason}; check that the broker runs there and that bridge.url is right")]
+    #[error("cannot connect to {url}: {reason}; check that the broker is running and that bridge.url is correct")]
     Unreachable {
-        /// `bridge.url`
         url: String,
-        /// The system's words.
         reason: String,
     },
-    /// The broker, or whoever answers there, is not whom we trust, or does not trust us.
+    /// One side rejected the other's certificate, or the TLS handshake failed for another reason.
     #[error(
-        "TLS with {url}: {reason}; check bridge.ca_file, bridge.certificate_file, and that the broker's certificate names this host"
+        "TLS handshake with {url} failed: {reason}; check bridge.ca_file and bridge.certificate_file, and that the \
+         broker's certificate matches the host name"
     )]
     Handshake {
-        /// `bridge.url`
         url: String,
-        /// What TLS says.
         reason: String,
     },
-    /// CONNACK with a reason.
-    #[error("{url} refuses us: {reason}; {way_out}")]
+    /// The broker sent a CONNACK with a failure code.
+    #[error("the MQTT broker {url} rejected the connection: {reason}; {way_out}")]
     Refused {
-        /// `bridge.url`
         url: String,
-        /// The broker's reason.
         reason: String,
-        /// What helps.
         way_out: &'static str,
     },
-    /// A connection that worked ended.
+    /// An established connection was lost.
     #[error("the connection to {url} ended: {reason}")]
     Lost {
-        /// `bridge.url`
         url: String,
-        /// What happened.
         reason: String,
     },
-    /// Nothing came and nothing could be sent for too long.
-    #[error("{url} has said nothing for {seconds} s")]
+    /// The keep-alive timeout expired without any data from the broker.
+    #[error("received nothing from the MQTT broker {url} for {seconds} s")]
     Silent {
-        /// `bridge.url`
         url: String,
-        /// How long.
         seconds: u64,
     },
 }
 
 impl BridgeError {
-    /// Label of the metric.
+    /// Returns the value of the `class` metric label.
     pub fn class(&self) -> &'static str {
         match self {
             Self::Password { .. } | Self::Tls(_) => "files",

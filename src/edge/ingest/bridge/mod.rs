@@ -1,28 +1,31 @@
-//! Bridges: an existing MQTT broker whose messages are taken like those of our own clients.
+//! Subscribes to an existing MQTT broker and ingests its messages like those of local clients.
 //!
 //! ```text
-//! other broker ─► connection (codec) ─► run ─► store ─► outbox (fdatasync)
-//!       ▲                               │ window [pure]: new or again, whose acknowledgement is next
-//!       └──── PUBACK, PUBREC ───────────┴──── done ◄──┘
+//! remote broker ─► connection (codec) ─► run ─► store ─► outbox (fdatasync)
+//!        ▲                               │ window [pure]: duplicates, order of acknowledgments
+//!        └──── PUBACK, PUBREC ───────────┴──── done ◄──┘
 //! ```
-//! The session at the other broker is persistent and a message is acknowledged to it only when it is on disk here. So it
-//! is at least once: after a kill -9 or a lost acknowledgement what had been stored may come again, as many messages as
-//! that broker had sent without having seen their acknowledgement. While this process lives, messages that were never
-//! acknowledged, and all of QoS 2, are recognised when they come again. QoS 0 is best effort.
+//! The session on the remote broker is persistent, and a message is acknowledged only once it is on the local disk.
+//! Delivery is therefore at least once. After a `kill -9` or a lost acknowledgment, the broker redelivers every message
+//! whose acknowledgment it has not seen, even if it was stored. Within one process, redeliveries are recognized for
+//! messages that were never acknowledged and for all QoS 2 messages. QoS 0 is best effort.
 //!
-//! mosquitto 2.0.11, seen in its log: for each PUBACK and PUBREC it sends 20 more (`max_inflight_messages`), whatever is
-//! still unacknowledged, also beyond the receive maximum of 5.0; and after a restart in order it sends QoS 2 messages
-//! again although it had PUBREC for them, all but the first 20. So under load thousands may come twice after a kill.
+//! mosquitto 2.0.11, as seen in its log, sends 20 more messages (`max_inflight_messages`) for each PUBACK and PUBREC.
+//! It does so however many are unacknowledged, even beyond the Receive Maximum of MQTT 5.0. After a clean restart, it
+//! resends all but the first 20 QoS 2 messages although it had received their PUBREC. Under load, thousands of messages
+//! may therefore arrive twice after a kill.
 //!
-//! While nothing can be stored, nothing is acknowledged and, beyond `in_flight`, nothing taken: the other broker keeps
-//! what is published as far as its own limits allow (mosquitto drops beyond `max_queued_messages`, 1000 unless set).
+//! While nothing can be stored, the bridge acknowledges nothing and accepts at most `in_flight` messages. The remote
+//! broker queues the rest up to its own limit (mosquitto: `max_queued_messages`, 1000 by default).
 //!
-//! Once so many packets, QoS 0 included, wait for a client that does not read them, mosquitto throws away the next ones,
-//! whatever they are, and takes messages of QoS 1 and 2 among them for sent: they come over the next connection only, and
-//! keep others back until then (`packet__queue` in Debian's 2.0.11 and from 2.0.16 on; its issue 3542). So we read ahead,
-//! and where that was not enough, connect again when it is quiet, or half a minute later. A slow network does the same, and we learn
-//! of it by pings: the answer comes behind all that waits, or was thrown away as well. (Seen: QoS 0 faster than the network for some
-//! seconds, and no message of QoS 1 came any more.) What does not even get into its queue it drops for good: `ids` finds that.
+//! Once that many packets, including QoS 0, are waiting for a client that does not read, mosquitto discards further
+//! packets of any type. It treats discarded QoS 1 and 2 messages as sent: they arrive only on the next connection and
+//! block other messages until then (`packet__queue` in Debian's 2.0.11 and from 2.0.16 on; mosquitto issue 3542). The
+//! bridge therefore reads ahead. If that is not enough, it reconnects when traffic is idle, or after 30 seconds.
+//!
+//! A slow network has the same effect. Pings detect it, because the response arrives behind the whole backlog or is
+//! discarded too. (Observed: after a few seconds of QoS 0 traffic above the network's capacity, no more QoS 1 messages
+//! arrived.) Messages that never enter mosquitto's queue are lost permanently, which `packet_id_gaps` detects.
 
 mod codec;
 mod connection;
@@ -54,14 +57,16 @@ pub use error::BridgeError;
 use status::AllBridgeMetrics;
 pub use status::{BridgeStatus, Bridges};
 
-/// Directory of the bridges' notes in the data directory.
+/// Subdirectory of the data directory that holds the bridges' subscription records.
 const DIR: &str = "bridges";
 
-/// A bridge that is told to stop waits so long at most for what it has taken to be stored.
+/// Maximum time that a stopping bridge waits for its received messages to be stored.
 const STOP_MAX: Duration = Duration::from_secs(8);
 
-/// The bridges that run. They end soon after the `tasks` given to [`Bridging::set`] stop, when what was taken is stored and
-/// acknowledged, or cannot be.
+/// Starts and stops bridges to match the configuration.
+///
+/// When the `tasks` passed to [`BridgeManager::configure`] stop, each bridge tries to store and acknowledge its
+/// received messages and then exits.
 pub struct Bridging {
     upstream: Upstream,
     local: Local,
@@ -72,19 +77,20 @@ pub struct Bridging {
 }
 
 impl Bridging {
-    /// Nothing runs yet. `local` serves the bridges with `local = true`.
+    /// Creates a manager without bridges. `local` publishes to local subscribers for bridges with `local = true`.
     pub fn new(upstream: Upstream, local: Local, clock: Clock, metrics: &Metrics) -> Self {
         let metrics = AllBridgeMetrics::new(metrics);
         Self { upstream, local, clock, metrics, reports: Bridges::default(), running: Vec::new() }
     }
 
-    /// For the status page.
+    /// Returns a handle to the status of all bridges, for the status page.
     pub fn reports(&self) -> Bridges {
         self.reports.clone()
     }
 
-    /// Runs the bridges of `config`: those that are not in it any more, or have changed, are stopped first; the others are not
-    /// disturbed. To be called again once dropped half-way.
+    /// Stops removed and changed bridges, then starts new ones. Unchanged bridges keep running.
+    ///
+    /// If the future is dropped before it completes, call this method again.
     pub async fn set(&mut self, tasks: &Tasks, config: &EdgeConfig) {
         let (keep, stop): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.running).into_iter().partition(|(bridge, _)| config.bridges.contains(bridge));
@@ -93,7 +99,7 @@ impl Bridging {
         let ended = join_all(stop.iter().map(|(_, tasks)| tasks.stop(STOP_MAX))).await;
         for ((bridge, _), ended) in stop.iter().zip(ended) {
             if !ended {
-                tracing::warn!(bridge = bridge.name, "did not end within {STOP_MAX:?}; it acknowledges nothing more");
+                tracing::warn!(bridge = bridge.name, "the bridge did not stop within {STOP_MAX:?}; it will not acknowledge any more messages");
             }
             self.reports.remove(&bridge.name);
         }
@@ -108,7 +114,7 @@ impl Bridging {
 
     fn start(&self, tasks: &Tasks, bridge: &Bridge, config: &EdgeConfig) {
         let report = status::Report::new(&bridge.name, self.reports.clone(), self.clock.clone(), &self.metrics);
-        // Both ways are bounded by what may be unstored: see `run`.
+        // Neither channel can overflow, because `run` limits unstored messages to `in_flight`.
         let room = usize::from(bridge.in_flight);
         let (jobs, queue) = mpsc::channel(room);
         let (done, stored) = mpsc::channel(room);

@@ -1,5 +1,6 @@
-//! What a bridge needs to connect: read from the configuration and its files at each attempt, so that a replaced password or
-//! certificate takes effect by itself.
+//! Builds a bridge's connection options from its configuration.
+//!
+//! Files are read on every connection attempt, so that a rotated password or certificate takes effect automatically.
 
 use std::io::Read;
 use std::path::Path;
@@ -10,15 +11,15 @@ use super::error::BridgeError;
 use tidegate_common::security::tls;
 use tidegate_config::edge::Bridge;
 
-/// Longest password (MQTT 3.1.1 §3.1.3.5).
+/// Maximum password length in bytes (MQTT 3.1.1 §3.1.3.5).
 const PASSWORD_BYTES_MAX: u64 = 65_535;
 
-/// Client id of `bridge` unless it names one.
+/// Returns the configured client ID, or `tidegate-{node}-{bridge}` by default.
 pub fn client_id(bridge: &Bridge, node: &str) -> String {
     bridge.client_id.clone().unwrap_or_else(|| format!("tidegate-{node}-{}", bridge.name))
 }
 
-/// Reads the files and puts everything together. Blocks on the disk.
+/// Reads the password and TLS files and returns the connection target. Performs blocking I/O.
 pub fn read(bridge: &Bridge, node: &str) -> Result<Target, BridgeError> {
     let (secure, host, port) = address(&bridge.url);
     let identity = bridge.certificate_file.as_deref().zip(bridge.key_file.as_deref());
@@ -30,7 +31,7 @@ pub fn read(bridge: &Bridge, node: &str) -> Result<Target, BridgeError> {
     };
     let login = Login {
         client_id: client_id(bridge, node),
-        // The configuration has the protocol's limit.
+        // The configuration already limits `keep_alive` to MQTT's 16-bit range.
         keep_alive_s: u16::try_from(bridge.keep_alive.as_secs()).unwrap_or(u16::MAX),
         credentials: bridge.user_name.clone().map(|user| (user, password)),
         receive_max: bridge.in_flight,
@@ -39,7 +40,7 @@ pub fn read(bridge: &Bridge, node: &str) -> Result<Target, BridgeError> {
     Ok(Target { url: bridge.url.clone(), host, port, tls, codec, login })
 }
 
-/// Whether with TLS, host (an IPv6 address without its brackets), port.
+/// Splits a bridge URL into a TLS flag, the host (IPv6 without brackets) and the port.
 fn address(url: &str) -> (bool, &str, u16) {
     let (scheme, rest) = url.split_once("://").unwrap_or(("mqtt", url));
     let (host, port) = rest.rsplit_once(':').unwrap_or((rest, ""));
@@ -48,7 +49,7 @@ fn address(url: &str) -> (bool, &str, u16) {
     (secure, host, port.parse().unwrap_or(if secure { 8883 } else { 1883 }))
 }
 
-/// The first line's end is not part of the password.
+/// Reads a password file, without its trailing line break.
 fn password_in(path: &Path) -> Result<String, BridgeError> {
     let failed = |reason: String| BridgeError::Password { path: path.to_owned(), reason };
     let file = std::fs::File::open(path).map_err(|e| failed(e.to_string()))?;
@@ -56,9 +57,9 @@ fn password_in(path: &Path) -> Result<String, BridgeError> {
     file.take(PASSWORD_BYTES_MAX + 3).read_to_string(&mut text).map_err(|e| failed(e.to_string()))?;
     let password = text.strip_suffix('\n').map_or(text.as_str(), |t| t.strip_suffix('\r').unwrap_or(t));
     match password.len() as u64 {
-        0 => Err(failed("it is empty; write the password into it".to_owned())),
+        0 => Err(failed("the file is empty; write the password into it".to_owned())),
         1..=PASSWORD_BYTES_MAX => Ok(password.to_owned()),
-        _ => Err(failed(format!("it has more than {PASSWORD_BYTES_MAX} bytes"))),
+        _ => Err(failed(format!("the password is longer than {PASSWORD_BYTES_MAX} bytes"))),
     }
 }
 

@@ -1,4 +1,5 @@
-//! One bridge's task: connects, subscribes, takes messages, acknowledges what is stored, and begins again after any trouble.
+//! Main task of a bridge: connects, subscribes, receives messages, acknowledges stored ones, and reconnects after
+//! errors.
 
 use std::collections::HashMap;
 use std::collections::hash_map::DefaultHasher;
@@ -29,24 +30,25 @@ use tidegate_config::edge::Bridge;
 use tidegate_mqtt::broker::EventName;
 use tidegate_mqtt::broker::record::Message;
 
-/// Most bytes of payload taken and not on disk; one message may exceed it.
+/// Maximum bytes of messages that are received but not yet on disk. One message may exceed the limit.
 const UNSTORED_BYTES_MAX: usize = 8 << 20;
 
-/// A connection that lived so long may be made again at once. (Two clients with the same client id throw each other out for
-/// ever: they must not do it as fast as they can.)
+/// Connection lifetime after which the reconnect backoff is reset. It keeps two clients with the same client ID from
+/// disconnecting each other in a tight loop.
 const LONG_LIFE: Duration = Duration::from_secs(10);
 
-/// How long what was taken may take to be stored and acknowledged at the end.
+/// Time allowed for storing and acknowledging the remaining messages before a connection is closed.
 const FINISH_MAX: Duration = Duration::from_secs(3);
 
-/// After reading was held up, another connection is made once nothing has come for so long: messages of QoS 0 that are still on
-/// their way would be lost with this one. What was read ahead may take as long to be taken at the end.
+/// Idle time to wait for before reconnecting after a stall, because QoS 0 messages still in flight would be lost. Also
+/// limits the time for draining the read-ahead buffer.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// Where something always comes, another connection is made after so many times [`CATCH_UP`]: it brings what was held back.
+/// Number of [`CATCH_UP`] periods after which a stalled connection is replaced even if it is never idle. Only a new
+/// connection delivers the withheld messages.
 const CATCH_UPS_MAX: u32 = 15;
 
-/// What one bridge's task knows.
+/// Configuration and shared handles of one bridge's task.
 pub struct Setup {
     pub bridge: Arc<Bridge>,
     pub node: String,
@@ -55,15 +57,14 @@ pub struct Setup {
     pub stopping: CancellationToken,
 }
 
-/// Why a connection ended.
 enum End {
     Stopped,
-    /// Reading was, and the other broker may take for sent what it has thrown away: see the module.
+    /// Reading stalled, so the remote broker may have dropped messages that it considers sent. See the `bridge` module.
     HeldUp,
     Failed(BridgeError),
 }
 
-/// Runs until the gateway stops.
+/// Runs the bridge, reconnecting as needed, until `setup.stopping` is canceled.
 pub async fn run(setup: Setup, jobs: mpsc::Sender<Job>, stored: mpsc::Receiver<Vec<Ticket>>) -> Result<(), Infallible> {
     let stopping = setup.stopping.clone();
     let mut taking = Taking {
@@ -93,7 +94,7 @@ pub async fn run(setup: Setup, jobs: mpsc::Sender<Job>, stored: mpsc::Receiver<V
             End::HeldUp => {
                 tracing::info!(
                     bridge = setup.bridge.name,
-                    "connecting again for messages that the other broker may wrongly take for sent"
+                    "reconnecting to fetch messages that the remote broker may have dropped but considers sent"
                 );
                 continue;
             }
@@ -111,7 +112,7 @@ pub async fn run(setup: Setup, jobs: mpsc::Sender<Job>, stored: mpsc::Receiver<V
     }
 }
 
-/// One connection, from its making to its end.
+/// Opens one connection and runs it until it ends.
 async fn life(setup: &Setup, taking: &mut Taking) -> End {
     let opening = async {
         let (bridge, node) = (setup.bridge.clone(), setup.node.clone());
@@ -146,10 +147,10 @@ async fn life(setup: &Setup, taking: &mut Taking) -> End {
     end
 }
 
-/// Takes messages and acknowledges what is stored, until the gateway stops or another connection is due.
+/// Receives messages and acknowledges stored ones, until shutdown or until a reconnect is needed.
 async fn talk(link: &mut Link<'_>, taking: &mut Taking, connection: &mut Connection) -> Result<End, BridgeError> {
     let earliest = Instant::now() + LONG_LIFE;
-    // Once something may have been thrown away: when to see next whether another connection is due, and how often it was not.
+    // After a possible drop: the time of the next reconnect check, and the number of checks so far.
     let (mut look, mut looks) = (None, 0);
     loop {
         let room = taking.has_room();
@@ -157,7 +158,7 @@ async fn talk(link: &mut Link<'_>, taking: &mut Taking, connection: &mut Connect
             biased;
             () = link.setup.stopping.cancelled() => return Ok(End::Stopped),
             Some(tickets) = taking.stored.recv() => taking.done(&tickets),
-            // Before what comes, for that may never end.
+            // This branch precedes the input branch so that constant traffic cannot starve it.
             () = until(look) => {
                 if !taking.is_stuck() {
                     looks += 1;
@@ -191,7 +192,8 @@ async fn talk(link: &mut Link<'_>, taking: &mut Taking, connection: &mut Connect
     }
 }
 
-/// At the end: takes what was read ahead. Of QoS 0 there is no other copy. Nothing is acknowledged: the connection may be gone.
+/// Passes the read-ahead messages to the writer after a connection ends, because QoS 0 messages are not redelivered.
+/// Sends no acknowledgments, as the connection may be gone.
 async fn take_rest(taking: &mut Taking, connection: &mut Connection) {
     loop {
         while !taking.can_store() {
@@ -203,7 +205,7 @@ async fn take_rest(taking: &mut Taking, connection: &mut Connection) {
     }
 }
 
-/// At the end: what was taken is stored and acknowledged, so that it does not come again.
+/// Waits for the remaining messages to be stored, acknowledges them to prevent redelivery, and closes the connection.
 async fn finish(taking: &mut Taking, mut connection: Connection) {
     while connection.acknowledge(&mut taking.window).is_ok() {
         if taking.unstored.is_empty() {
@@ -212,13 +214,13 @@ async fn finish(taking: &mut Taking, mut connection: Connection) {
         }
         tokio::select! {
             Some(tickets) = taking.stored.recv() => taking.done(&tickets),
-            // Nothing comes: it writes.
+            // With `false`, this only writes pending output and returns on an error.
             _ = connection.next(false) => return,
         }
     }
 }
 
-/// The connection's subscriptions.
+/// Synchronizes the subscriptions of one connection with the configuration.
 struct Link<'s> {
     setup: &'s Setup,
     plan: Plan,
@@ -244,8 +246,8 @@ impl Link<'_> {
             report.metrics.sessions_lost.inc();
             tracing::warn!(
                 bridge = bridge.name,
-                "{} has forgotten our session: what was published there meanwhile did not reach us; it needs persistence, \
-                 and our client id must stay the same",
+                "the MQTT broker {} lost the bridge's session, so messages published in the meantime were missed; \
+                 enable persistence on that broker and keep the client ID unchanged",
                 bridge.url
             );
         }
@@ -263,44 +265,45 @@ impl Link<'_> {
             match granted {
                 Ok(qos) => {
                     if *qos < bridge.qos {
-                        problems.push(format!("it grants only QoS {qos} for {topic:?}"));
+                        problems.push(format!("the broker granted only QoS {qos} for {topic:?}"));
                     }
                     self.plan.kept.push(topic);
                 }
-                Err(why) => problems.push(format!("it refuses the topic {topic:?}: {why}")),
+                Err(why) => problems.push(format!("the broker rejected the subscription to {topic:?}: {why}")),
             }
         }
         report.warning(
             (!problems.is_empty())
-                .then(|| format!("{}: {}; check what that broker lets this user do", bridge.url, problems.join(", "))),
+                .then(|| format!("subscription problem at {}: {}; check this user's permissions on the remote broker", bridge.url, problems.join(", "))),
         );
         self.note().await;
     }
 
-    /// Should it fail, the next connection subscribes again: retained messages may come twice.
+    /// Saves the granted subscriptions. If that fails, the next connection subscribes again and may receive retained
+    /// messages twice.
     async fn note(&self) {
         let (note, topics) = (self.setup.note.clone(), self.plan.kept.clone());
         if let Ok(Err(e)) = tokio::task::spawn_blocking(move || note.write(&topics)).await {
             tracing::warn!(
                 bridge = self.setup.bridge.name,
-                "cannot note the subscriptions in {}: {e}",
+                "cannot save the bridge's subscriptions to {}: {e}",
                 self.setup.note
             );
         }
     }
 }
 
-/// What has been taken, whatever the connection.
+/// State of a bridge's received messages, kept across connections.
 struct Taking {
     window: Window,
-    /// `None`: they tell nothing.
+    /// `None` if topic filters overlap, which makes gaps in packet IDs meaningless.
     ids: Option<Ids>,
     jobs: mpsc::Sender<Job>,
     stored: mpsc::Receiver<Vec<Ticket>>,
-    /// Handed to the store, with their bytes.
+    /// Messages passed to the writer and not yet on disk, with their sizes in bytes.
     unstored: HashMap<Ticket, usize>,
     unstored_bytes: usize,
-    /// With the ticket it names a message for good.
+    /// Random value that forms a unique event ID together with a message's ticket.
     names: u64,
     report: Report,
     in_flight: usize,
@@ -310,22 +313,23 @@ struct Taking {
 }
 
 impl Taking {
-    /// Whether one more message can be taken. It is not left to the other broker: see the module.
+    /// Returns whether another message can be accepted. The limit is enforced here because mosquitto ignores Receive
+    /// Maximum.
     fn has_room(&self) -> bool {
         self.window.open() < self.in_flight && self.can_store()
     }
 
-    /// Whether the store takes one more.
+    /// Returns whether the writer has capacity for another message.
     fn can_store(&self) -> bool {
         self.unstored.len() < self.in_flight && self.unstored_bytes < UNSTORED_BYTES_MAX
     }
 
-    /// The outbox is full for what was taken: another connection would bring the same again.
+    /// Returns whether received messages are blocked by a full outbox. Reconnecting would then only redeliver them.
     fn is_stuck(&self) -> bool {
         !self.unstored.is_empty() && self.report.is_waiting()
     }
 
-    /// Whether the other broker has left out messages before this one.
+    /// Checks for a gap in packet IDs before `delivery`, reports it, and returns whether there was one.
     fn left_out(&mut self, delivery: &Delivery) -> bool {
         let came = self.ids.as_mut().zip(delivery.handle);
         let messages = came.map_or(0, |(ids, handle)| ids.came(handle.packet_id, delivery.dup));
@@ -348,7 +352,7 @@ impl Taking {
             },
         };
         if echo::is_ours(&message, &self.node) {
-            // It came by a bridge before, and is on disk.
+            // This gateway already stored the message when it first arrived over a bridge.
             self.report.metrics.looped.inc();
             self.window.stored(ticket);
             return;
@@ -358,7 +362,7 @@ impl Taking {
         }
         let bytes = message.payload.len() + message.topic.len();
         let name = self.name(ticket, &message);
-        // There is room: can_store() was asked, and the channel holds as many.
+        // The channel has capacity: it holds `in_flight` jobs, and the caller checked `can_store()`.
         if self.jobs.try_send(Job { ticket, message, name }).is_ok() {
             self.unstored.insert(ticket, bytes);
             self.unstored_bytes += bytes;
@@ -367,7 +371,7 @@ impl Taking {
         self.report.unacknowledged(self.window.len());
     }
 
-    /// Acknowledges a message that was too large to be taken, in its turn.
+    /// Drops an oversized message and schedules its acknowledgment in arrival order.
     fn refuse(&mut self, delivery: &Delivery, bytes: usize) {
         let Delivery { handle, dup, message } = delivery;
         if let Some(handle) = *handle
@@ -375,12 +379,14 @@ impl Taking {
         {
             self.window.stored(ticket);
         }
-        let why = format!("its packet has {bytes} bytes, a bridge takes {PACKET_BYTES_MAX}; split the message");
+        let why = format!("the packet has {bytes} bytes, the limit for a bridge is {PACKET_BYTES_MAX}; split the message");
         self.report.refused(&message.topic, &why);
     }
 
-    /// Retained messages come at a new subscription, and again whenever the session was lost: as long as they do not change
-    /// they have the same name, and the outbox takes them once within its window.
+    /// Returns the event ID for a message.
+    ///
+    /// Retained messages are resent for every new subscription or session. Their ID depends only on topic and payload,
+    /// so the outbox stores them once within its deduplication window.
     fn name(&self, ticket: Ticket, message: &Message) -> EventName {
         if message.retain {
             return EventName { session: digest(1, message), number: digest(2, message) };
@@ -396,13 +402,14 @@ impl Taking {
     }
 }
 
-/// Whether no message can match two of `topics`: in 3.1.1 mosquitto sends such a one once, and counts it twice.
+/// Returns whether no message can match two of `topics`. In MQTT 3.1.1, mosquitto sends such a message once but uses
+/// two packet IDs.
 fn are_apart(topics: &[String]) -> bool {
     let mut pairs = topics.iter().enumerate().flat_map(|(i, one)| topics[..i].iter().map(move |other| (one, other)));
     !pairs.any(|(one, other)| topic::overlap(one, other))
 }
 
-/// Tells messages apart: 64 bits of topic and content.
+/// Returns a 64-bit hash of the topic and payload.
 fn digest(seed: u8, message: &Message) -> u64 {
     let mut hasher = DefaultHasher::new();
     (seed, &message.topic, &message.payload).hash(&mut hasher);

@@ -1,4 +1,4 @@
-//! A bridge against a broker that is played here, and a slow disk.
+//! Tests a bridge against a fake broker and a slow disk.
 
 use std::future::pending;
 use std::path::Path;
@@ -16,7 +16,7 @@ use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::BridgeVersion;
 
-/// A bridge that takes one message at a time.
+/// Fixture for a bridge that handles one message at a time.
 struct Bench {
     setup: Setup,
     taking: Taking,
@@ -56,7 +56,7 @@ fn bench(url: &str) -> Bench {
     Bench { setup, taking, bridges, queue, done }
 }
 
-/// A disk that takes `each` for a message.
+/// Simulates a disk that needs `each` to store one message.
 async fn store(mut queue: mpsc::Receiver<Job>, done: mpsc::Sender<Vec<Ticket>>, each: Duration) {
     while let Some(job) = queue.recv().await {
         sleep(each).await;
@@ -64,14 +64,14 @@ async fn store(mut queue: mpsc::Receiver<Job>, done: mpsc::Sender<Vec<Ticket>>, 
     }
 }
 
-/// PUBLISH of QoS 0.
+/// Encodes a QoS 0 PUBLISH.
 fn message(payload_bytes: usize) -> BytesMut {
     let mut out = BytesMut::new();
     v4::Publish::new("a", QoS::AtMostOnce, vec![b'x'; payload_bytes]).write(&mut out).unwrap();
     out
 }
 
-/// Plays `broker` until the bridge ends the connection because it was held up; the number of messages that it took.
+/// Runs `broker` until the bridge reconnects because it fell behind. Returns the number of messages received.
 async fn taken_until_renewal(ours: DuplexStream, broker: impl Future<Output = ()>) -> u64 {
     let Bench { setup, mut taking, bridges, queue, done } = bench("mqtt://old");
     let mut connection = Connection::new("mqtt://old".to_owned(), Codec(BridgeVersion::V311), Box::new(ours));
@@ -100,7 +100,7 @@ async fn what_was_held_back_comes_also_under_a_load_that_never_ends() {
 async fn a_message_that_comes_slowly_is_not_cut_off() {
     let (ours, mut theirs) = io::duplex(64 << 10);
     let broker = async {
-        // More than is read ahead.
+        // More than the read-ahead limit.
         for _ in 0..60 {
             theirs.write_all(&message(100 << 10)).await.unwrap();
         }
@@ -113,13 +113,14 @@ async fn a_message_that_comes_slowly_is_not_cut_off() {
     assert_eq!(taken_until_renewal(ours, broker).await, 61);
 }
 
-/// A slow network: what is thrown away there are answers to pings as well as messages of QoS 1, which come over the next connection.
+/// On a slow network, the broker drops ping responses as well as QoS 1 messages, which it resends on the next
+/// connection.
 #[tokio::test(start_paused = true)]
 async fn a_broker_that_has_thrown_something_away_is_connected_to_again() {
     let (ours, mut theirs) = io::duplex(64 << 10);
     let broker = async {
         theirs.write_all(&message(10).repeat(150)).await.unwrap();
-        // Always something, and never an answer.
+        // Keep sending messages, but never a ping response.
         while theirs.write_all(&message(10)).await.is_ok() {
             sleep(Duration::from_secs(1)).await;
         }
@@ -127,7 +128,7 @@ async fn a_broker_that_has_thrown_something_away_is_connected_to_again() {
     assert!(taken_until_renewal(ours, broker).await >= 150);
 }
 
-/// As of a controller that publishes all its values at once, each minute.
+/// Simulates a controller that publishes all its values in one burst every minute.
 #[tokio::test(start_paused = true)]
 async fn a_burst_over_a_fast_network_is_no_reason_to_connect_again() {
     for is_slow in [false, true] {
@@ -162,7 +163,7 @@ fn messages_that_the_other_broker_leaves_out_are_counted() {
     };
     assert!(!(1..=1000).any(&mut came) && came(1101));
     let text = metrics.text().unwrap();
-    assert!(text.contains("tidegate_bridge_left_out_total{bridge=\"old\"} 100\n"), "{text}");
+    assert!(text.contains("tidegate_bridge_remote_dropped_total{bridge=\"old\"} 100\n"), "{text}");
 }
 
 #[tokio::test]
@@ -176,7 +177,7 @@ async fn what_was_read_ahead_is_taken_although_the_other_broker_has_closed_the_c
         stream.write_all(b"\x20\x02\x00\x00").await.unwrap();
         stream.write_all(&message(10).repeat(5)).await.unwrap();
         stream.shutdown().await.unwrap();
-        // Closed with something unread, the connection would be reset.
+        // Closing with unread data would reset the connection.
         let _ = io::copy(&mut stream, &mut io::sink()).await;
         pending::<()>().await;
     };
@@ -188,7 +189,7 @@ async fn what_was_read_ahead_is_taken_although_the_other_broker_has_closed_the_c
     assert_eq!(bridges.snapshot()["old"].messages, 5);
 }
 
-/// In 3.1.1 the other broker is not told how much is taken, and would offer the message first on each connection.
+/// MQTT 3.1.1 cannot announce a size limit, so the remote broker would resend the message first on every connection.
 #[tokio::test]
 async fn a_message_that_is_too_large_is_acknowledged_and_does_not_hold_up_the_others() {
     let (ours, mut theirs) = io::duplex(64 << 10);

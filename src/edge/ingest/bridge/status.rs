@@ -1,4 +1,4 @@
-//! What bridges say of themselves: for the status page and the metrics.
+//! Status and Prometheus metrics of the bridges.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,52 +12,50 @@ use serde::Serialize;
 use super::error::BridgeError;
 use tidegate_common::sys::clock::Clock;
 
-/// One bridge.
+/// Status of one bridge, as shown on the status page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct BridgeStatus {
-    /// Connected and subscribed.
+    /// Whether the bridge is connected to the remote broker.
     pub connected: bool,
-    /// Since when, ms since 1970 by this machine's clock.
+    /// Time at which `connected` last changed, in Unix milliseconds by the local clock.
     pub since_ms: i64,
-    /// The last error in words, and what to do; kept after recovery.
+    /// Most recent error message. It is kept after the bridge recovers.
     pub last_error: Option<String>,
-    /// When that was, ms since 1970.
+    /// Time of the most recent error, in Unix milliseconds.
     pub last_error_ms: Option<i64>,
-    /// Messages taken since the start, repetitions not counted.
+    /// Number of messages received since startup, excluding recognized redeliveries.
     pub messages: u64,
-    /// Messages taken and not yet acknowledged to the other broker.
+    /// Number of received messages not yet acknowledged to the remote broker.
     pub unacknowledged: u64,
-    /// Messages that could not be stored, and never will be.
+    /// Number of messages that were permanently rejected.
     pub refused: u64,
-    /// Why what was taken is not on disk yet, if it takes longer.
+    /// Reason why received messages currently cannot be stored, if any.
     pub waiting: Option<String>,
-    /// Something an operator should mend although messages flow.
+    /// A problem that needs the operator's attention although messages are flowing.
     pub warning: Option<String>,
 }
 
-/// All bridges, by name. Cheap to clone.
+/// Shared map from bridge name to [`BridgeStatus`]. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Bridges(Arc<Mutex<BTreeMap<String, BridgeStatus>>>);
 
 impl Bridges {
-    /// Changes the entry of `bridge`.
+    /// Applies `change` to the status of `bridge`, creating the entry if necessary.
     pub fn update<T>(&self, bridge: &str, change: impl FnOnce(&mut BridgeStatus) -> T) -> T {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         change(all.entry(bridge.to_owned()).or_default())
     }
 
-    /// There is no such bridge any more.
     pub fn remove(&self, bridge: &str) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(bridge);
     }
 
-    /// A copy of all entries.
     pub fn snapshot(&self) -> BTreeMap<String, BridgeStatus> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// Label of a bridge's metrics.
+/// Label set that identifies a bridge.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Name {
     bridge: String,
@@ -69,7 +67,7 @@ impl From<&str> for Name {
     }
 }
 
-/// Labels of a bridge's errors.
+/// Label set for the error counter: bridge name and error class.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct NameAndClass {
     bridge: String,
@@ -77,26 +75,25 @@ pub struct NameAndClass {
 }
 
 tidegate_common::metrics! {
-    /// Metrics of one bridge.
     pub struct BridgeMetrics of Name in AllBridgeMetrics {
-        messages: Counter = "bridge_messages", "Messages taken from the other broker";
-        pub repeated: Counter = "bridge_repeated", "Messages that came again and were recognised";
-        pub looped: Counter = "bridge_looped", "Messages that we had published ourselves, dropped";
-        refused: Counter = "bridge_refused", "Messages that cannot be stored, now or ever";
-        pub given_up: Counter = "bridge_given_up", "Messages of QoS 0 given up while nothing could be stored";
-        left_out: Counter = "bridge_left_out",
-            "Messages that the other broker has dropped, or has still to send over another connection";
-        pub connects: Counter = "bridge_connects", "Times that the other broker was reached";
-        pub sessions_lost: Counter = "bridge_sessions_lost", "Times that the other broker had forgotten our session";
+        messages: Counter = "bridge_messages", "Messages received from the remote broker";
+        pub repeated: Counter = "bridge_repeated", "Redelivered messages that were recognized as duplicates";
+        pub looped: Counter = "bridge_looped", "Messages dropped because they looped back to this gateway";
+        refused: Counter = "bridge_refused", "Messages permanently rejected by the bridge";
+        pub given_up: Counter = "bridge_dropped", "QoS 0 messages dropped while the outbox could not store events";
+        left_out: Counter = "bridge_remote_dropped",
+            "Messages that the remote broker dropped or deferred to the next connection";
+        pub connects: Counter = "bridge_connects", "Successful connections to the remote broker";
+        pub sessions_lost: Counter = "bridge_sessions_lost", "Reconnects at which the remote broker had lost the bridge's session";
         connected: Gauge = "bridge_connected", "Whether the bridge is connected";
-        unacknowledged: Gauge = "bridge_unacknowledged", "Messages taken and not acknowledged";
+        unacknowledged: Gauge = "bridge_unacknowledged", "Messages received and not yet acknowledged to the remote broker";
     } shared {
-        errors: Family<NameAndClass, Counter> = "bridge_errors", "Connections that failed or ended, by what happened";
+        errors: Family<NameAndClass, Counter> = "bridge_errors", "Failed or lost connections to the remote broker, by error class";
     }
 }
 
 impl AllBridgeMetrics {
-    /// There is no such bridge any more: nobody is to be told that it is down.
+    /// Removes the gauges of a deleted bridge, so that it does not trigger alerts as disconnected.
     pub fn remove(&self, bridge: &str) {
         let label = bridge.into();
         self.connected.remove(&label);
@@ -104,7 +101,7 @@ impl AllBridgeMetrics {
     }
 }
 
-/// Where one bridge reports.
+/// Updates the status, metrics and log for one bridge.
 #[derive(Clone)]
 pub struct Report {
     name: String,
@@ -114,14 +111,12 @@ pub struct Report {
 }
 
 impl Report {
-    /// For the bridge `name`.
     pub fn new(name: &str, bridges: Bridges, clock: Clock, metrics: &AllBridgeMetrics) -> Self {
         let now = clock.unix_ms();
         bridges.update(name, |b| b.since_ms = now);
         Self { name: name.to_owned(), bridges, clock, metrics: metrics.of(name) }
     }
 
-    /// It is connected, or no longer.
     pub fn connected(&self, connected: bool) {
         self.metrics.connected.set(i64::from(connected));
         let now = self.clock.unix_ms();
@@ -132,18 +127,18 @@ impl Report {
         });
     }
 
-    /// It failed. The same error again and again is one line in the log.
+    /// Records a connection error. Consecutive identical errors are logged as a warning only once.
     pub fn failed(&self, error: &BridgeError) {
         self.metrics.errors.get_or_create(&NameAndClass { bridge: self.name.clone(), class: error.class() }).inc();
         let text = error.to_string();
         if self.error(&text) {
-            tracing::warn!(bridge = self.name, class = error.class(), "{text}; trying again");
+            tracing::warn!(bridge = self.name, class = error.class(), "bridge connection failed, retrying: {text}");
         } else {
             tracing::debug!(bridge = self.name, class = error.class(), "{text}");
         }
     }
 
-    /// Takes `text` as the last error; `false`: it was that before.
+    /// Stores `text` as the last error and returns whether it differs from the previous one.
     fn error(&self, text: &str) -> bool {
         let now = self.clock.unix_ms();
         self.bridges.update(&self.name, |b| {
@@ -156,48 +151,47 @@ impl Report {
         })
     }
 
-    /// A message was taken.
+    /// Counts a received message.
     pub fn taken(&self) {
         self.metrics.messages.inc();
         self.bridges.update(&self.name, |b| b.messages += 1);
     }
 
-    /// The same message on `topic` comes again and again.
+    /// Warns that an identical message keeps arriving on `topic`.
     pub fn goes_round(&self, topic: &str) {
         tracing::warn!(
             bridge = self.name,
             topic,
-            "the same message comes more often than ten times a second: if it goes round between brokers, see bridge.local and \
-             bridge.version"
+            "an identical message arrives more than ten times per second and may be looping between brokers; check \
+             bridge.local and bridge.version"
         );
     }
 
-    /// So many are not acknowledged.
     pub fn unacknowledged(&self, n: usize) {
         self.metrics.unacknowledged.set(i64::try_from(n).unwrap_or(i64::MAX));
         self.bridges.update(&self.name, |b| b.unacknowledged = n as u64);
     }
 
-    /// A message on `topic` can never be stored: it is acknowledged and gone.
+    /// Records that a message on `topic` was permanently rejected. The message is acknowledged and dropped.
     pub fn refused(&self, topic: &str, why: &str) {
         self.metrics.refused.inc();
         self.bridges.update(&self.name, |b| b.refused += 1);
-        if self.error(&format!("a message was refused: {why}")) {
-            tracing::warn!(bridge = self.name, topic, "a message was refused: {why}");
+        if self.error(&format!("rejected a bridged message: {why}")) {
+            tracing::warn!(bridge = self.name, topic, "rejected a bridged message: {why}");
         }
     }
 
-    /// The other broker did not send so many messages.
+    /// Records that the remote broker skipped `messages` messages.
     pub fn left_out(&self, messages: u32) {
         self.metrics.left_out.inc_by(u64::from(messages));
-        let text = "the other broker has dropped messages for us: more waited there than it keeps (mosquitto: \
-                    max_queued_messages), because the network is slow or was away; tidegate_bridge_left_out_total counts them";
+        let text = "the remote broker dropped messages because a slow or interrupted network overflowed its queue \
+             (mosquitto: max_queued_messages); see tidegate_bridge_remote_dropped_total";
         if self.error(text) {
             tracing::warn!(bridge = self.name, messages, "{text}");
         }
     }
 
-    /// Nothing can be stored at present, and why; `None`: it can.
+    /// Records why messages currently cannot be stored, or `None` once they can be stored again.
     pub fn waiting(&self, why: Option<&str>) {
         let changed = self.bridges.update(&self.name, |b| {
             let changed = b.waiting.is_some() != why.is_some();
@@ -206,19 +200,19 @@ impl Report {
         });
         match why {
             Some(why) if changed => {
-                tracing::warn!(bridge = self.name, "{why}; the other broker keeps what it sends until there is room");
+                tracing::warn!(bridge = self.name, "cannot store bridged messages, so the remote broker has to queue them: {why}");
             }
-            None if changed => tracing::info!(bridge = self.name, "messages are stored again"),
+            None if changed => tracing::info!(bridge = self.name, "the bridge can store messages again"),
             _ => {}
         }
     }
 
-    /// Nothing could be stored when it was tried last.
+    /// Returns whether the last attempt to store messages failed.
     pub fn is_waiting(&self) -> bool {
         self.bridges.update(&self.name, |b| b.waiting.is_some())
     }
 
-    /// What an operator should mend, or nothing.
+    /// Sets or clears the warning in the bridge's status, and logs it.
     pub fn warning(&self, warning: Option<String>) {
         if let Some(warning) = &warning {
             tracing::warn!(bridge = self.name, "{warning}");

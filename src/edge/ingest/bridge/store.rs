@@ -1,5 +1,6 @@
-//! From a bridge's messages to the disk: what has arrived goes into one append per lane, tried until it is stored. What comes next
-//! waits for it only if it was refused.
+//! Writes a bridge's messages to the outbox, with one append per lane, and retries until they are stored.
+//!
+//! Appends are pipelined. Later messages wait for earlier ones only after an append has been rejected.
 
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
@@ -20,58 +21,56 @@ use tidegate_mqtt::broker::record::Message;
 use tidegate_mqtt::packet::QoS;
 use tidegate_storage::outbox::{AppendError, Batch, Durable, Place, Receipt, Writer};
 
-/// Most messages in one round of appends. More would only delay the first acknowledgement.
+/// Maximum number of messages in one round of appends. Larger rounds would only delay the first acknowledgment.
 const ROUND_MAX: usize = 1024;
 
-/// So many do not wait for others to share their commit (`outbox.commit_wait`): the other broker may send no more before it has the
-/// answers. mosquitto has 20 under way (`max_inflight_messages`).
+/// Number of unstored messages that triggers a commit without waiting for `outbox.commit_wait`.
+///
+/// The remote broker may send nothing more until it gets acknowledgments. mosquitto allows 20 messages in flight
+/// (`max_inflight_messages`).
 const WAITING_MAX: usize = 10;
 
-/// While the queue before the disk is full; it drains in commits of milliseconds.
+/// Retry delay while the outbox's commit queue is full. That queue drains within milliseconds.
 const BUSY_RETRY: Duration = Duration::from_millis(5);
 
-/// While the outbox is full or the disk fails: space comes back when the uplink drains or an operator acts.
+/// Retry delay while the outbox is full or the disk is failing. Recovery depends on the uplink or an operator.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
-/// A message that must be stored.
+/// A received message, queued for the outbox.
 pub struct Job {
-    /// What is said when it is done.
+    /// Ticket that is returned on the `done` channel when the message has been handled.
     pub ticket: Ticket,
-    /// The message.
     pub message: Message,
-    /// Its event's id: an append that is tried again after a failure stores it once.
+    /// ID of the resulting event. It makes retried appends idempotent.
     pub name: EventName,
 }
 
-/// What the storing of one bridge needs.
+/// Task that turns one bridge's messages into events and appends them to the outbox.
 pub struct Store {
-    /// The way into the outbox.
     pub upstream: Upstream,
-    /// Where the messages are from.
     pub origin: Origin,
-    /// Our own subscribers, where the bridge serves them too.
+    /// Publisher for local subscribers, if the bridge has `local = true`.
     pub local: Option<Local>,
-    /// Our name, for what is published there.
+    /// Node ID used to mark locally published messages for loop detection.
     pub node: String,
-    /// Status and metrics.
     pub report: Report,
-    /// Messages to store; their number is bounded by who sends them.
+    /// Queue of messages to store. The sender limits it to `in_flight` entries.
     pub jobs: mpsc::Receiver<Job>,
-    /// So many at most.
+    /// Maximum number of unstored messages (`bridge.in_flight`).
     pub in_flight: usize,
-    /// Those that are stored or never will be.
+    /// Channel for the tickets of messages that were stored or permanently dropped.
     pub done: mpsc::Sender<Vec<Ticket>>,
-    /// Give up what cannot be stored now.
+    /// Shutdown signal. Once it is canceled, failed appends are not retried.
     pub stopping: CancellationToken,
 }
 
 impl Store {
-    /// Runs until no more jobs can come, or until `stopping` and the disk refuses.
+    /// Runs until the job channel closes, or until an append fails during shutdown.
     pub async fn run(mut self) -> Result<(), Infallible> {
         let mut round = Vec::new();
         while self.jobs.recv_many(&mut round, ROUND_MAX).await > 0 {
             self.tell(&round).await;
-            // Where something was refused last, what comes waits until all before it is stored.
+            // After a rejected append, new messages wait until all earlier ones are stored.
             let mut more = !self.report.is_waiting();
             loop {
                 let failed = self.store(&mut round, std::mem::take(&mut more)).await;
@@ -105,7 +104,7 @@ impl Store {
         Ok(())
     }
 
-    /// Our own subscribers need not wait for the disk.
+    /// Publishes messages to local subscribers, without waiting for the disk.
     async fn tell(&self, jobs: &[Job]) {
         if let Some(local) = &self.local {
             local.room().await;
@@ -118,8 +117,9 @@ impl Store {
         }
     }
 
-    /// Tries `jobs` once and, with `more`, what comes meanwhile, until all of it is answered. What was kept from the disk is left in
-    /// `jobs`, and the error says by what.
+    /// Appends `jobs` once and waits for the results. With `more`, also appends jobs that arrive meanwhile.
+    ///
+    /// Jobs that could not be stored remain in `jobs`, and the cause is returned.
     async fn store(&mut self, jobs: &mut Vec<Job>, mut more: bool) -> Option<AppendError> {
         let mut under_way = UnderWay::default();
         self.hand_over(jobs, &mut under_way, more).await;
@@ -141,7 +141,7 @@ impl Store {
         }
         let UnderWay { mut refused, failed, .. } = under_way;
         if !matches!(failed, None | Some(AppendError::Busy { .. })) {
-            // Nobody keeps these: to hold them would keep the others out.
+            // Drop QoS 0 messages: they carry no delivery guarantee, and holding them would block the others.
             let (lost, kept): (Vec<Job>, _) = refused.into_iter().partition(|job| job.message.qos == QoS::AtMostOnce);
             refused = kept;
             self.report.metrics.given_up.inc_by(lost.len() as u64);
@@ -152,18 +152,19 @@ impl Store {
         failed
     }
 
-    /// Says that these are stored or never will be. Who is told is who sends the jobs: if it is gone, so are they.
+    /// Reports `jobs` as stored or permanently dropped. A send error is ignored, because it means that the bridge task
+    /// has exited.
     async fn finish(&self, jobs: &[Job]) {
         if !jobs.is_empty() {
             let _ = self.done.send(jobs.iter().map(|job| job.ticket).collect()).await;
         }
     }
 
-    /// Makes events of `jobs`, which it empties, and hands them to the disk. Without `more` they do not wait for others.
+    /// Drains `jobs`, converts them to events and submits the appends. Unless `more` is set, commits immediately.
     async fn hand_over(&self, jobs: &mut Vec<Job>, under_way: &mut UnderWay, more: bool) {
         let mut done = Vec::new();
         let mut lanes: Vec<Lane> = Vec::new();
-        // Also those that stay here: they are acknowledged in their order, after what is stored.
+        // Count messages that are not forwarded too, because they are acknowledged in order behind the stored ones.
         under_way.waiting += jobs.len();
         for job in jobs.drain(..) {
             match self.add(&mut lanes, &job) {
@@ -179,7 +180,7 @@ impl Store {
         let scoring = self.upstream.rules();
         for lane in lanes.iter_mut().filter(|lane| !lane.asked.is_empty()) {
             let (asked, empty) = (std::mem::take(&mut lane.asked), lane.batch.emptied());
-            // All models are asked before any is waited for.
+            // Submit the batches of all lanes for scoring before awaiting any of them.
             lane.scored = Some(Box::pin(scoring.scoring().of_batch(std::mem::replace(&mut lane.batch, empty), asked)));
         }
         for lane in &mut lanes {
@@ -193,11 +194,11 @@ impl Store {
         }
     }
 
-    /// Adds the event of `job` to its lane's batch; `None`: it stays here.
+    /// Adds the event for `job` to its lane's batch. Returns `None` if the message is not forwarded to any lane.
     fn add<'l>(&self, lanes: &'l mut Vec<Lane>, job: &Job) -> Result<Option<&'l mut Lane>, Refused> {
         let rules = self.upstream.rules();
         let event = match rules.event(&self.origin, &job.message, Some(job.name)) {
-            // Its sender cannot be told any more. What it says of itself is wrong; the payload is kept as plain data.
+            // The publisher cannot be notified of invalid properties, so store the payload as plain data.
             Err(refused) if refused.why == Why::Unfit && job.message.properties.is_some() => {
                 let plain = Message { properties: None, ..job.message.clone() };
                 rules.event(&self.origin, &plain, Some(job.name)).map_err(|_| refused)?
@@ -224,24 +225,24 @@ impl Store {
     }
 }
 
-/// What goes into one lane in one round.
+/// The events for one lane in one round of appends.
 struct Lane {
     writer: Writer,
     batch: Batch,
     jobs: Vec<Job>,
-    /// Events that are scored, with their places in the batch.
+    /// Events that need scoring, with their indexes in the batch.
     asked: Vec<(usize, Event)>,
     scored: Option<BoxFuture<'static, Batch>>,
 }
 
-/// What is handed to the disk and not answered, and what was refused of it.
+/// Appends that await their result, and the jobs of rejected appends.
 #[derive(Default)]
 struct UnderWay {
-    /// In the order in which it came.
+    /// Pending appends in submission order.
     sent: VecDeque<(Receipt, Vec<Job>)>,
-    /// The lanes that have some of it, and the place of the next append in each.
+    /// Writer and next pipeline position for each lane in use.
     lanes: HashMap<String, (Writer, Place)>,
-    /// Messages whose answer may still wait for others to share a commit.
+    /// Number of messages submitted since the last flush, which may still be waiting for a group commit.
     waiting: usize,
     refused: Vec<Job>,
     failed: Option<AppendError>,
@@ -260,7 +261,7 @@ impl UnderWay {
         }
     }
 
-    /// The oldest append and its answer; `None`: all are answered. Cancelled, nothing is lost.
+    /// Waits for the result of the oldest append. Returns `None` if none is pending. Cancel safe.
     async fn answered(&mut self) -> Option<(Vec<Job>, Result<Durable, AppendError>)> {
         let (receipt, _) = self.sent.front_mut()?;
         let answer = receipt.await;
@@ -269,7 +270,7 @@ impl UnderWay {
 
     fn refuse(&mut self, jobs: Vec<Job>, error: AppendError) {
         self.refused.extend(jobs);
-        // What is behind a refused append is told that the disk is busy.
+        // Appends behind a rejected one fail with `Busy`, so keep the more specific error.
         if matches!(self.failed, None | Some(AppendError::Busy { .. })) {
             self.failed = Some(error);
         }
@@ -337,7 +338,7 @@ mod tests {
         Job { ticket, message, name: EventName { session: 1, number: ticket } }
     }
 
-    /// Whether all of them are stored, or one in four and the others stay here.
+    /// Covers storing every message, and storing one in four while the rest stay local.
     #[tokio::test]
     async fn no_commit_waits_for_messages_that_come_only_after_its_answer() {
         for one_in in [1, 4] {
@@ -349,7 +350,7 @@ mod tests {
             let other_broker = async {
                 let (mut acknowledged, mut done) = (0, BTreeSet::new());
                 for ticket in 1..=1000 {
-                    // As mosquitto: 20 under way, acknowledged in their order.
+                    // Like mosquitto: 20 messages in flight, acknowledged in order.
                     while ticket - acknowledged > 20 {
                         done.extend(stored.recv().await.unwrap());
                         while done.remove(&(acknowledged + 1)) {
@@ -370,7 +371,7 @@ mod tests {
         }
     }
 
-    /// There is room for the second message and not for the first.
+    /// The outbox has space for the second message but not for the first.
     #[tokio::test]
     async fn what_comes_behind_a_refused_message_is_stored_after_it() {
         let (_dir, mut config) = testing::config(&["telemetry"]);

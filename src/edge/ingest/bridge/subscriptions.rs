@@ -1,46 +1,44 @@
-//! What the other broker has been asked for, noted on disk, so that it is asked once.
+//! Records a bridge's subscriptions on disk, so that each topic is subscribed only once per session.
 //!
-//! In MQTT 3.1.1 every SUBSCRIBE brings all retained messages again (§3.8.4), whether the subscription was there or not. While
-//! the other broker has our session (session present) and the note says that the same topics were granted, nothing is
-//! subscribed. A topic that is new is subscribed alone, and one that is gone is unsubscribed. (5.0 could say "only for
-//! new subscriptions"; that is asked for as well, but one way for both is simpler.)
+//! In MQTT 3.1.1, every SUBSCRIBE resends all retained messages (§3.8.4), even for an existing subscription. While the
+//! session is present, the bridge therefore subscribes only to added topics and unsubscribes from removed ones. MQTT
+//! 5.0 can limit retained messages to new subscriptions, and the bridge requests that too, but one mechanism for both
+//! versions is simpler.
 //!
-//! Retained messages that come nevertheless, because the session was lost, are stored once within `outbox.dedup_window` as
-//! long as they do not change: their event id is made of topic and content. See `run`.
+//! Retained messages are still resent after a lost session. Unchanged ones are stored once within
+//! `outbox.dedup_window`, because their event ID is derived from topic and payload. See `run`.
 
 use std::path::{Path, PathBuf};
 
 use tidegate_common::sys::files;
 
-/// First line of a note.
+/// First line of a subscription record, which identifies the format.
 const HEAD: &str = "tidegate bridge subscriptions 1";
 
-/// The note of one bridge.
+/// File that lists the topics one bridge has subscribed to.
 #[derive(Debug)]
 pub struct Note {
     path: PathBuf,
-    /// Whose session, where, with which QoS: under another one nothing is subscribed.
+    /// URL, QoS and client ID of the session. A record written for other values is ignored.
     session: String,
 }
 
-/// What to send.
+/// Subscription changes needed to match the configuration.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// For one SUBSCRIBE.
     pub subscribe: Vec<String>,
-    /// One UNSUBSCRIBE each.
     pub unsubscribe: Vec<String>,
-    /// Subscribed already.
+    /// Topics that are already subscribed and still configured.
     pub kept: Vec<String>,
 }
 
 impl Note {
-    /// The note in `dir` of the session that `client_id` has at `url`.
+    /// Creates a handle to the record of `bridge` in `dir`, without reading it.
     pub fn new(dir: &Path, bridge: &str, client_id: &str, url: &str, qos: u8) -> Self {
         Self { path: dir.join(bridge), session: format!("{url} {qos} {client_id}") }
     }
 
-    /// What must be sent so that `wanted` is subscribed. Blocks on the disk.
+    /// Returns the changes needed to subscribe to exactly `wanted`. Performs blocking I/O.
     pub fn plan(&self, session_present: bool, wanted: &[String]) -> Plan {
         let text = std::fs::read_to_string(&self.path).unwrap_or_default();
         let mut lines = text.lines();
@@ -51,12 +49,12 @@ impl Note {
         Plan { subscribe, unsubscribe: gone.map(|&topic| topic.to_owned()).collect(), kept }
     }
 
-    /// Whether anything was ever subscribed in this session. Blocks on the disk for a moment.
+    /// Returns whether a record exists for this session. Performs blocking I/O.
     pub fn exists(&self) -> bool {
         std::fs::read_to_string(&self.path).is_ok_and(|text| text.lines().nth(1) == Some(&self.session))
     }
 
-    /// Notes that `topics` are subscribed. Blocks on the disk.
+    /// Durably records `topics` as subscribed. Performs blocking I/O.
     pub fn write(&self, topics: &[String]) -> std::io::Result<()> {
         if let Some(dir) = self.path.parent() {
             files::create_dir_durable(dir)?;

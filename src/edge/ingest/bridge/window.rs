@@ -1,32 +1,29 @@
-//! What has been taken from the other broker and not acknowledged to it: what is new, what comes again, and which
-//! acknowledgement is next. [pure]
+//! Tracks a bridge's unacknowledged messages, recognizes redeliveries and orders the acknowledgments. [pure]
 //!
-//! A packet id belongs to one message until its sender has our acknowledgement (MQTT 3.1.1 §2.3.1, §4.3). So a message that
-//! comes again with DUP after the connection was lost, under the id of one that was never acknowledged, is that
-//! message: it is stored once. Where the acknowledgement had left (QoS 1) nobody knows whether it arrived and the id is
-//! free for another message: what comes again then is stored again. Losing one of two equal messages would be
-//! worse than having one twice.
+//! A packet ID belongs to one message until the sender receives its acknowledgment (MQTT 3.1.1 §2.3.1, §4.3). A message
+//! that arrives after a reconnect with DUP set and a never-acknowledged ID is therefore a redelivery, and is stored
+//! only once. Once a PUBACK has been sent, the ID may have been reused, so the message is stored again. A duplicate is
+//! better than losing one of two identical messages.
 
 use std::collections::{HashMap, VecDeque};
 
-/// Quality of service and packet id of a message that wants an acknowledgement.
+/// Packet ID and QoS of a message that must be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Handle {
-    /// Packet id.
     pub packet_id: u16,
-    /// QoS 2, not 1.
+    /// `true` for QoS 2, `false` for QoS 1.
     pub exactly_once: bool,
 }
 
-/// Names a message within this process.
+/// Number that identifies a bridged message within this process.
 pub type Ticket = u64;
 
-/// What to do with a message that arrived.
+/// Classification of an incoming message as new or redelivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// Store it, then call [`Window::stored`].
+    /// A new message. The caller stores it and then calls [`AckWindow::stored`].
     New(Ticket),
-    /// It was taken before; its acknowledgement follows when it is stored.
+    /// A redelivery. It is acknowledged once the original is stored.
     Again,
 }
 
@@ -38,20 +35,21 @@ struct Entry {
     stored: bool,
 }
 
-/// The messages of one session at the other broker.
+/// Unacknowledged messages of one session with the remote broker.
 #[derive(Debug, Default)]
 pub struct Window {
     last: Ticket,
-    /// In the order of their arrival on this connection, which is that of the acknowledgements (§4.6).
+    /// Messages of the current connection in arrival order, which is also the required acknowledgment order (§4.6).
     open: VecDeque<Entry>,
-    /// From earlier connections, never acknowledged.
+    /// Unacknowledged messages from earlier connections, by packet ID.
     earlier: HashMap<u16, Entry>,
-    /// QoS 2: acknowledged with PUBREC, and PUBREL has not come. At most one for each packet id.
+    /// Digests of QoS 2 messages between PUBREC and PUBREL, by packet ID.
     received: HashMap<u16, u64>,
 }
 
 impl Window {
-    /// A connection begins. Without the session the other broker knows nothing of what we had from it.
+    /// Handles a new connection. If the session is not present, all state is cleared, because nothing will be
+    /// redelivered.
     pub fn connected(&mut self, session_present: bool) {
         if session_present {
             self.earlier.extend(self.open.drain(..).map(|entry| (entry.handle.packet_id, entry)));
@@ -62,7 +60,8 @@ impl Window {
         }
     }
 
-    /// A message came. `digest` tells messages apart that a broker gives the same id by mistake.
+    /// Registers an incoming message. `digest` distinguishes different messages that a broker wrongly sends with the
+    /// same packet ID.
     pub fn arrived(&mut self, handle: Handle, dup: bool, digest: u64) -> Arrival {
         let id = handle.packet_id;
         let before = self.earlier.remove(&id).filter(|entry| dup && entry.digest == digest);
@@ -76,7 +75,7 @@ impl Window {
             self.open.push_back(Entry { handle, ticket, digest, stored: true });
             return Arrival::Again;
         }
-        // Some brokers repeat on the same connection what takes long (allowed before 3.1.1).
+        // Some brokers resend slowly acknowledged messages on the same connection, which was allowed before MQTT 3.1.1.
         if dup && self.open.iter().any(|e| e.handle.packet_id == id && e.digest == digest) {
             return Arrival::Again;
         }
@@ -85,27 +84,27 @@ impl Window {
         Arrival::New(ticket)
     }
 
-    /// A name for a message that wants no acknowledgement.
+    /// Allocates a ticket without tracking the message, as needed for QoS 0.
     pub fn ticket(&mut self) -> Ticket {
         self.last += 1;
         self.last
     }
 
-    /// The message is on disk, or will never be.
+    /// Marks a message as stored or permanently dropped, so that it can be acknowledged.
     pub fn stored(&mut self, ticket: Ticket) {
-        // The oldest are stored first: it is near the front.
+        // A linear search is cheap: the oldest messages are stored first and are near the front.
         let entry = self.open.iter_mut().chain(self.earlier.values_mut()).find(|entry| entry.ticket == ticket);
         if let Some(entry) = entry {
             entry.stored = true;
         }
     }
 
-    /// What is to be acknowledged next.
+    /// Returns the next message to acknowledge, if it has been stored.
     pub fn next_ack(&self) -> Option<Handle> {
         self.open.front().filter(|entry| entry.stored).map(|entry| entry.handle)
     }
 
-    /// That acknowledgement has left.
+    /// Records that the acknowledgment from [`AckWindow::next_ack`] was sent.
     pub fn acked(&mut self) {
         if let Some(entry) = self.open.pop_front()
             && entry.handle.exactly_once
@@ -114,18 +113,20 @@ impl Window {
         }
     }
 
-    /// PUBREL came: the packet id is free for another message.
+    /// Handles a PUBREL, which frees the packet ID for another message.
     pub fn released(&mut self, packet_id: u16) {
         self.received.remove(&packet_id);
     }
 
-    /// Messages of this connection not acknowledged. (Of QoS 2, those that wait for PUBREL do not count: it comes on the
-    /// same way as further messages, and who stops reading never sees it.)
+    /// Returns the number of unacknowledged messages on the current connection.
+    ///
+    /// QoS 2 messages that await PUBREL are not counted. PUBREL arrives on the same stream as new messages, so pausing
+    /// reads for them would deadlock.
     pub fn open(&self) -> usize {
         self.open.len()
     }
 
-    /// Messages not acknowledged.
+    /// Returns the number of unacknowledged messages, including those from earlier connections.
     pub fn len(&self) -> usize {
         self.open.len() + self.earlier.len()
     }

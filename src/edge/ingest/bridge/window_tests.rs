@@ -1,4 +1,4 @@
-//! The window against a broker that keeps a session, on a line that is cut at any point.
+//! Tests the receive window against a broker with a persistent session, over a connection that can drop at any point.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -34,7 +34,7 @@ fn what_was_never_acknowledged_is_known_again() {
     assert_eq!(window.next_ack(), None);
     window.stored(ticket);
     assert_eq!(window.next_ack(), Some(handle(7, false)));
-    // Without DUP, with another content, or without the session, it is another message.
+    // Without DUP, with different content, or in a new session, the packet is a new message.
     window.connected(true);
     assert!(matches!(window.arrived(handle(7, false), false, 1), Arrival::New(_)));
     window.connected(true);
@@ -43,14 +43,14 @@ fn what_was_never_acknowledged_is_known_again() {
     assert!(matches!(window.arrived(handle(7, false), true, 2), Arrival::New(_)));
 }
 
-/// A broker's side: what it sent and has no answer to, in order. Content is the message's number modulo 2, so that
-/// equal messages are common.
+/// The remote broker's state, including its unacknowledged messages in order. A payload is the message number modulo 2,
+/// so identical payloads are common.
 struct Peer {
     next: u64,
     free: Vec<u16>,
     /// Packet id, number, QoS 2, sent before.
     unanswered: VecDeque<(u16, u64, bool, bool)>,
-    /// PUBREC has come, PUBREL goes out at every connect until PUBCOMP.
+    /// Packet IDs that got a PUBREC. PUBREL is resent on every connect until PUBCOMP arrives.
     releasing: Vec<u16>,
 }
 
@@ -59,7 +59,7 @@ enum Step {
     Send(bool),
     Store(usize),
     Ack,
-    /// Acknowledgements on their way are lost from this one on.
+    /// Drops the connection and loses the in-flight acknowledgments from this index on.
     Cut(usize),
 }
 
@@ -75,7 +75,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4096))]
 
-    /// Every message is stored. It is stored twice only if it is of QoS 1 and its acknowledgement was lost on the way.
+    /// Every message is stored. Only a QoS 1 message whose acknowledgment was lost is stored twice.
     #[test]
     fn nothing_is_lost_and_only_a_lost_puback_doubles(steps in prop::collection::vec(step(), 1..200)) {
         let mut window = Window::default();

@@ -1,13 +1,13 @@
-//! What is published as an event, with the attributes that Dapr gives it. [pure]
+//! Converts a Dapr publish call into an event with the attributes that Dapr would set. [pure]
 //!
 //! | call | event |
 //! |---|---|
-//! | any content type | the body is the data; type `com.dapr.event.sent`, source the program, unless `metadata.cloudevent.*` say otherwise |
+//! | any content type | the body is the data; the type is `com.dapr.event.sent` and the source is the app, unless `metadata.cloudevent.*` overrides them |
 //! | `application/cloudevents+json` | the CloudEvent in the body |
-//! | `metadata.rawPayload=true` | the body is the data, whatever it is |
+//! | `metadata.rawPayload=true` | the body is the data, regardless of its content |
 //!
-//! All of them have the attributes `topic` and `pubsubname`. Dapr writes an envelope in JSON; here attributes and data stay apart, as
-//! with every event.
+//! Every event gets the attributes `topic` and `pubsubname`. Dapr wraps the data in a JSON envelope, whereas Tidegate
+//! keeps attributes and data separate, as for all events.
 
 use bytes::Bytes;
 
@@ -18,13 +18,14 @@ use crate::ingest::refusal::{Kind, Refusal};
 use tidegate_common::event::content::EXPIRATION;
 use tidegate_common::event::{Event, Timestamp};
 
-/// Type of events that nobody gives another.
+/// Default event type, used if neither the call nor the topic's mapping sets one.
 pub const TYPE: &str = "com.dapr.event.sent";
 
-/// Content type of a body that comes without one.
+/// Default content type for a body without a `Content-Type` header.
 const CONTENT_TYPE: &str = "text/plain";
 
-/// Attributes that `metadata.cloudevent.*` may set. Of the two names of a trace the newer one wins.
+/// Attributes that `metadata.cloudevent.*` can set. Of Dapr's two names for the trace ID, the newer one (`traceparent`)
+/// wins.
 const OVERRIDES: [(&str, &str); 6] = [
     ("cloudevent.id", "id"),
     ("cloudevent.source", "source"),
@@ -34,32 +35,31 @@ const OVERRIDES: [(&str, &str); 6] = [
     ("cloudevent.tracestate", "tracestate"),
 ];
 
-/// What is the same for all events of a call.
+/// Values shared by all events of one publish call.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// The pub/sub component, as named in the path.
+    /// Name of the pub/sub component in the URL path.
     pub pubsub: String,
-    /// The topic.
     pub topic: String,
-    /// `source` unless the event has one: the program.
+    /// Default `source` of the events: the calling app.
     pub source: String,
-    /// `subject` where nothing else says one.
+    /// Default `subject`, used if neither the event, the metadata nor the mapping sets one.
     pub subject: Option<String>,
-    /// What the configuration says of the topic.
+    /// The configured mapping for the topic.
     pub mapped: Mapped,
-    /// When the call came.
+    /// Arrival time of the call.
     pub now: Timestamp,
 }
 
 impl Call {
-    /// The event of one body.
+    /// Builds the event for one published body.
     pub fn event(&self, metadata: &Metadata, content_type: Option<&str>, body: &Bytes) -> Result<Event, Refusal> {
         let invalid = |reason| Refusal::new(Kind::InvalidEvent, reason);
         let raw = metadata.is_raw().map_err(|reason| Refusal::new(Kind::BadRequest, reason))?;
         let is_cloudevent = self.mapped.is_cloudevent || content_type.is_some_and(is_cloudevent);
         let mut event = if is_cloudevent && !raw {
             let decoded = decode::decode(Format::Structured, &self.context(metadata), body)?;
-            let none = || Refusal::new(Kind::MalformedBody, "the body holds no event");
+            let none = || Refusal::new(Kind::MalformedBody, "the body contains no event");
             decoded.events.into_iter().next().ok_or_else(none)?
         } else {
             let content_type = content_type.or(self.mapped.content_type.as_deref());
@@ -83,7 +83,7 @@ impl Call {
     fn context(&self, metadata: &Metadata) -> Context {
         let key = metadata.get("partitionkey").map(str::to_owned);
         Context {
-            node: String::new(), // only for a source that is not given
+            node: String::new(), // unused, because `source` is always set
             device: None,
             subject: key.or_else(|| self.mapped.subject.clone()).or_else(|| self.subject.clone()),
             source: Some(self.source.clone()),
@@ -99,12 +99,12 @@ fn overrides(metadata: &Metadata) -> Vec<(String, String)> {
     given.map(|(attribute, value)| (attribute.to_owned(), value.to_owned())).collect()
 }
 
-/// `application/cloudevents+json`, with or without parameters.
+/// Returns `true` for `application/cloudevents+json`, with or without parameters.
 pub fn is_cloudevent(content_type: &str) -> bool {
     essence(content_type).eq_ignore_ascii_case("application/cloudevents+json")
 }
 
-/// A content type without its parameters.
+/// Returns the content type without its parameters.
 pub fn essence(content_type: &str) -> &str {
     content_type.split(';').next().unwrap_or_default().trim()
 }

@@ -1,4 +1,4 @@
-//! `metadata.*`: what a call says beside its body. [pure]
+//! Parses the metadata of a Dapr call from `metadata.*` query parameters and from request bodies. [pure]
 
 use std::collections::BTreeMap;
 
@@ -6,13 +6,13 @@ use percent_encoding::percent_decode_str;
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// What each of these parameters begins with.
 const PREFIX: &str = "metadata.";
 
-/// Most names in one place of a body; Dapr has some ten. A short one takes ten times as much in memory as in the text.
+/// Maximum number of entries in one metadata object. Dapr defines about ten, and a short entry needs ten times its JSON
+/// size in memory.
 const NAMES_MAX: usize = 64;
 
-/// Names and values. Names are compared without regard to case, as Dapr's components do.
+/// Key-value metadata of a Dapr call. Keys are case-insensitive, as in Dapr's components.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata(BTreeMap<String, String>);
 
@@ -22,14 +22,14 @@ impl<'de> Deserialize<'de> for Metadata {
     }
 }
 
-/// Metadata in a body, or null.
+/// Serde visitor that accepts a metadata object or `null`.
 struct Given;
 
 impl<'de> Visitor<'de> for Given {
     type Value = Metadata;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("metadata, an object of names and texts")
+        f.write_str("metadata, an object with string values")
     }
 
     fn visit_unit<E>(self) -> Result<Metadata, E> {
@@ -40,13 +40,13 @@ impl<'de> Visitor<'de> for Given {
         let mut given = BTreeMap::new();
         while let Some((name, value)) = map.next_entry::<String, &'de RawValue>()? {
             if given.len() == NAMES_MAX {
-                return Err(A::Error::custom(format_args!("more than {NAMES_MAX} names in metadata")));
+                return Err(A::Error::custom(format_args!("metadata has more than {NAMES_MAX} keys")));
             }
-            // Dapr has strings only, and programs write numbers.
+            // Dapr defines only string values, but apps also send numbers.
             let text = match value.get() {
                 text if text.starts_with('"') => serde_json::from_str::<String>(text).map_err(A::Error::custom)?,
                 text if text.starts_with(['[', '{', 'n']) => {
-                    return Err(A::Error::custom(format_args!("metadata {name:?} is no text")));
+                    return Err(A::Error::custom(format_args!("metadata {name:?} is not a string")));
                 }
                 text => text.to_owned(),
             };
@@ -57,21 +57,21 @@ impl<'de> Visitor<'de> for Given {
 }
 
 impl Metadata {
-    /// Of a query; what else is in there is not for here.
+    /// Collects the `metadata.*` parameters of a query string and ignores all others.
     pub fn of_query(query: &str) -> Self {
         let pairs = parameters(query).filter_map(|(name, value)| {
             let name = name.strip_prefix(PREFIX)?.to_ascii_lowercase();
             Some((name, value))
         });
         let mut found = BTreeMap::new();
-        // Of the same twice the first counts.
+        // For a duplicate key, the first value wins.
         for (name, value) in pairs {
             found.entry(name).or_insert(value);
         }
         Self(found)
     }
 
-    /// This where it says something, else `other`.
+    /// Merges two sets of metadata. Values in `self` take precedence over those in `other`.
     #[must_use]
     pub fn or(&self, other: &Self) -> Self {
         let mut both = other.0.clone();
@@ -79,35 +79,36 @@ impl Metadata {
         Self(both)
     }
 
-    /// The value of `name`, which is in lower case; an empty one is none.
+    /// Returns the value of `name`, which must be lowercase. An empty value counts as missing.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    /// Whether the body is to be taken as it is. The error is a sentence for the sender.
+    /// Returns the `rawPayload` flag, or an error message for the sender if it is not a boolean.
     pub fn is_raw(&self) -> Result<bool, String> {
         match self.get("rawpayload") {
             None => Ok(false),
             Some(text) => match text {
                 "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
                 "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-                other => Err(format!("rawPayload is {other:?}; write true or false")),
+                other => Err(format!("rawPayload is {other:?}; use true or false")),
             },
         }
     }
 
-    /// After how many seconds what is sent is worth nothing any more; `None`: never. The error is a sentence for the sender.
+    /// Returns `ttlInSeconds`, or `None` for no expiry. The error is a message for the sender.
     pub fn ttl_seconds(&self) -> Result<Option<u64>, String> {
         let Some(text) = self.get("ttlinseconds") else { return Ok(None) };
         match text.parse::<i64>() {
             Ok(-1 | 0) => Ok(None),
             Ok(seconds) if seconds > 0 => Ok(Some(seconds.unsigned_abs())),
-            _ => Err(format!("ttlInSeconds is {text:?}; write a whole number of seconds, or -1 for no end")),
+            _ => Err(format!("ttlInSeconds is {text:?}; use a whole number of seconds, or -1 for no expiry")),
         }
     }
 }
 
-/// Names and values of a query. What is not UTF-8 once decoded keeps its replacement characters: it matches nothing.
+/// Splits a query string into decoded names and values. Invalid UTF-8 becomes replacement characters, which match no
+/// known name.
 pub fn parameters(query: &str) -> impl Iterator<Item = (String, String)> {
     let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
     query.split('&').filter(|pair| !pair.is_empty()).map(move |pair| {

@@ -1,5 +1,6 @@
-//! What programs say that were written for a Dapr sidecar: its publish and state calls, as its HTTP reference and its runtime
-//! (1.16) have them, made into events and writes. docs/dapr.md says where Tidegate differs.
+//! Converts Dapr publish and state calls into events and state writes, for apps written against a Dapr sidecar.
+//!
+//! The behavior follows Dapr's HTTP reference and its runtime (1.16). docs/dapr.md lists the differences.
 
 pub mod envelope;
 pub mod metadata;

@@ -1,4 +1,4 @@
-//! Bodies of Dapr's state calls and of its bulk publish. [pure]
+//! Parses the request bodies of Dapr's state and bulk publish calls. [pure]
 
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
@@ -16,25 +16,23 @@ use crate::ingest::decode::{BASE64, is_json, json_text};
 use crate::ingest::refusal::{Kind, Place, Refusal};
 use tidegate_storage::state::{Action, Condition, Key, NAME_BYTES_MAX, Write};
 
-/// What Dapr's own key scheme uses, and what no key may have in it.
+/// Separator of Dapr's internal key scheme. Keys must not contain it.
 const SEPARATOR: &str = "||";
 
-/// Most keys that one call reads or writes: as many as `state.max_keys` has by default.
+/// Maximum number of keys that one call reads or writes. Equals the default of `state.max_keys`.
 const KEYS_MAX: usize = 100_000;
 
-/// Longest ETag that is looked at. Ours have 20 digits.
+/// Maximum length of an ETag, in bytes. ETags issued by the gateway have at most 20 digits.
 const ETAG_BYTES_MAX: usize = 1024;
 
-/// Whose keys in which store a call is about.
+/// The app and state store that the keys of a call belong to.
 #[derive(Clone, Debug)]
 pub struct Space {
-    /// The program.
     pub app: Arc<str>,
-    /// The store.
     pub store: Arc<str>,
 }
 
-/// How a write treats another one that came before it.
+/// Dapr's concurrency option, which decides whether a write may overwrite an existing value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 enum Concurrency {
     #[default]
@@ -46,7 +44,7 @@ enum Concurrency {
     LastWrite,
 }
 
-/// Here every read is of what is on disk: `strong` and `eventual` are the same.
+/// Dapr's consistency option. `strong` and `eventual` are equivalent here, because reads always return durable data.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 enum Consistency {
     #[default]
@@ -62,7 +60,7 @@ struct Options {
     _consistency: Option<Consistency>,
 }
 
-/// An ETag; Dapr's JavaScript SDK wraps it in transactions.
+/// An ETag, either as a string or wrapped in an object, as Dapr's JavaScript SDK sends it in transactions.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Tag {
@@ -82,7 +80,7 @@ struct Item<'a> {
     options: Option<Options>,
 }
 
-/// The items of a call that saves.
+/// The body of a save-state call.
 #[derive(Deserialize)]
 struct Items<'a>(#[serde(borrow, deserialize_with = "of_keys")] Vec<Item<'a>>);
 
@@ -107,7 +105,8 @@ struct Wanted {
     keys: Vec<String>,
 }
 
-/// Reads a list up to the first element too many: `{}` takes thirty times as much in memory as in the text.
+/// Serde visitor that fails as soon as a list exceeds `max` elements. The limit is needed because `{}` takes thirty
+/// times its JSON size in memory.
 struct AtMost<'m, T> {
     max: usize,
     exceeded: &'m mut bool,
@@ -126,7 +125,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for AtMost<'_, T> {
         while let Some(element) = seq.next_element()? {
             if list.len() == self.max {
                 *self.exceeded = true;
-                return Err(A::Error::custom(format_args!("more than {} at once; send several requests", self.max)));
+                return Err(A::Error::custom(format_args!("more than {} items in one request; split the request", self.max)));
             }
             list.push(element);
         }
@@ -134,22 +133,23 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for AtMost<'_, T> {
     }
 }
 
-/// A list with an element for each key.
+/// Deserializes a list of at most [`KEYS_MAX`] elements.
 fn of_keys<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Vec<T>, D::Error> {
     json.deserialize_seq(AtMost { max: KEYS_MAX, exceeded: &mut false, of: PhantomData })
 }
 
-/// An ETag, looked at only if it is short: serde holds all of a value that may be one of two things, and a list in its place
-/// takes sixteen times as much in memory as in the text.
+/// Deserializes an ETag after checking its length. Serde buffers the whole value of an untagged enum, and an array
+/// would take sixteen times its JSON size in memory.
 fn tag<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Tag>, D::Error> {
     let Some(raw) = Option::<&'de RawValue>::deserialize(json)? else { return Ok(None) };
     if raw.get().len() > ETAG_BYTES_MAX {
-        return Err(D::Error::custom("an etag that nobody was given: send one as it was received"));
+        return Err(D::Error::custom("the etag is too long; send it exactly as it was received"));
     }
     serde_json::from_str(raw.get()).map(Some).map_err(D::Error::custom)
 }
 
-/// The writes of `POST /v1.0/state/{store}`: an array of keys with their values. `metadata`: the call's.
+/// Parses the body of `POST /v1.0/state/{store}`, an array of keys and values, into writes. `metadata` comes from the
+/// query string.
 pub fn save(space: &Space, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Refusal> {
     let Items(items) = parse(body, "an array such as [{\"key\":\"k\",\"value\":1}]")?;
     let write = |(i, item): (usize, Item<'_>)| {
@@ -158,7 +158,7 @@ pub fn save(space: &Space, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write
     items.into_iter().enumerate().map(write).collect()
 }
 
-/// The writes of `POST /v1.0/state/{store}/transaction`.
+/// Parses the body of `POST /v1.0/state/{store}/transaction` into writes.
 pub fn transaction(space: &Space, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Refusal> {
     let Transaction { operations, metadata: of_all } = parse(
         body,
@@ -173,7 +173,7 @@ pub fn transaction(space: &Space, metadata: &Metadata, body: &[u8]) -> Result<Ve
             }
             other => Err(Refusal::new(
                 Kind::BadRequest,
-                format!("operation {other:?} is not known; there are \"upsert\" and \"delete\""),
+                format!("unknown operation {other:?}; use \"upsert\" or \"delete\""),
             )),
         };
         write.map_err(|refusal| refusal.at(Some(Place::Index(i))))
@@ -181,35 +181,35 @@ pub fn transaction(space: &Space, metadata: &Metadata, body: &[u8]) -> Result<Ve
     operations.into_iter().enumerate().map(write).collect()
 }
 
-/// The keys that `POST /v1.0/state/{store}/bulk` asks for.
+/// Parses the body of `POST /v1.0/state/{store}/bulk` into the requested keys.
 pub fn wanted(space: &Space, body: &[u8]) -> Result<Vec<Key>, Refusal> {
     let Wanted { keys } = parse(body, "an object such as {\"keys\":[\"a\",\"b\"]}")?;
     keys.iter().map(|key| space.key(key)).collect()
 }
 
 impl Space {
-    /// The key of this name.
     pub fn key(&self, name: &str) -> Result<Key, Refusal> {
         let wrong = |why: String| Err(Refusal::new(Kind::BadRequest, format!("key {name:?} {why}")));
         if name.is_empty() {
             return wrong("is empty".to_owned());
         }
         if name.len() > NAME_BYTES_MAX {
-            return wrong(format!("has {} bytes; at most {NAME_BYTES_MAX} are taken", name.len()));
+            return wrong(format!("has {} bytes, the limit is {NAME_BYTES_MAX}", name.len()));
         }
         if name.contains(SEPARATOR) {
-            return wrong(format!("has {SEPARATOR:?} in it, which Dapr keeps for itself"));
+            return wrong(format!("contains {SEPARATOR:?}, which Dapr reserves"));
         }
         Ok(Key { app: self.app.clone(), store: self.store.clone(), name: name.into() })
     }
 
-    /// Deletes `name` if it has this ETag, or whatever it is.
+    /// Builds a write that deletes `name`. With an ETag, the deletion is conditional on it.
     pub fn delete(&self, name: &str, etag: Option<&str>) -> Result<Write, Refusal> {
         let condition = revision(etag)?.map_or(Condition::Always, Condition::Revision);
         Ok(Write { key: self.key(name)?, condition, action: Action::Delete })
     }
 
-    /// What the call says of all keys wins over what is said of one, as in Dapr; `of_all` is for those who say nothing.
+    /// Builds a write that sets one key. As in Dapr, the `call` metadata overrides the item's, and the transaction's
+    /// (`of_all`) is the fallback.
     fn set(&self, item: Item<'_>, call: &Metadata, of_all: &Metadata) -> Result<Write, Refusal> {
         let Item { key, value, etag, metadata, options } = item;
         let concurrency = options.and_then(|options| options.concurrency).unwrap_or_default();
@@ -220,7 +220,7 @@ impl Space {
         };
         let metadata = call.or(&metadata).or(of_all);
         let ttl = metadata.ttl_seconds().map_err(|reason| Refusal::new(Kind::BadRequest, reason))?;
-        // A copy, or every small value would keep the whole body.
+        // Copy the value, because a slice would keep the whole request body alive.
         let value = Bytes::copy_from_slice(value.map_or("null", RawValue::get).as_bytes());
         Ok(Write { key: self.key(&key)?, condition, action: Action::Set(value, ttl.map(|s| s.saturating_mul(1000))) })
     }
@@ -233,12 +233,13 @@ impl Tag {
     }
 }
 
-/// The revision that an ETag of ours names; an empty one is none. Quotes are what HTTP wants and Dapr leaves out.
+/// Parses an ETag into a revision; an empty ETag gives `None`. Quotes are optional, because HTTP requires them and Dapr
+/// omits them.
 fn revision(etag: Option<&str>) -> Result<Option<u64>, Refusal> {
     let Some(given) = etag.filter(|etag| !etag.is_empty()) else { return Ok(None) };
     let bare = given.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(given);
     let wrong =
-        |_| Refusal::new(Kind::BadRequest, format!("invalid etag value {given:?}: send one as it was received"));
+        |_| Refusal::new(Kind::BadRequest, format!("invalid etag value {given:?}: send it exactly as it was received"));
     bare.parse().map(Some).map_err(wrong)
 }
 
@@ -250,23 +251,21 @@ fn not_a(wanted: &str, e: &serde_json::Error) -> Refusal {
     Refusal::new(Kind::MalformedBody, format!("the body is not {wanted}: {e}"))
 }
 
-/// One event of a bulk publish.
+/// One event of a bulk publish call.
 #[derive(Debug)]
 pub struct Entry {
-    /// The caller's name for it.
+    /// The `entryId` that the caller chose for this event.
     pub id: String,
-    /// Its metadata, with the call's.
     pub metadata: Metadata,
-    /// Its content type.
     pub content_type: String,
-    /// As if it had been published alone.
+    /// The body that a single publish call would send for this event.
     pub body: Bytes,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawEntry<'a> {
-    /// Dapr does not mind the case, and its JavaScript SDK writes `entryID`.
+    /// Dapr matches field names case-insensitively, and its JavaScript SDK sends `entryID`.
     #[serde(alias = "entryID", default)]
     entry_id: String,
     #[serde(borrow)]
@@ -283,14 +282,14 @@ fn raw_entries(body: &[u8], max: usize) -> Result<Vec<RawEntry<'_>>, Refusal> {
     let list = json.deserialize_seq(AtMost { max, exceeded: &mut too_many, of: PhantomData });
     list.and_then(|list| json.end().map(|()| list)).map_err(|e| {
         if too_many {
-            let detail = format!("more than {max} events at once; send several requests, or raise http.max_batch");
+            let detail = format!("more than {max} events in one request; send several requests, or raise http.max_batch");
             return Refusal::new(Kind::TooManyEvents, detail);
         }
         not_a(r#"an array such as [{"entryId":"1","event":{},"contentType":"application/json"}]"#, &e)
     })
 }
 
-/// The entries of a bulk publish, at most `max`.
+/// Parses a bulk publish body. Fails if it has more than `max` entries.
 pub fn entries(metadata: &Metadata, body: &Bytes, max: usize) -> Result<Vec<Entry>, Refusal> {
     let raw = raw_entries(body, max)?;
     let mut seen = BTreeSet::new();
@@ -311,17 +310,17 @@ pub fn entries(metadata: &Metadata, body: &Bytes, max: usize) -> Result<Vec<Entr
     Ok(entries)
 }
 
-/// What an entry's event would be as a body of its own, by its content type.
+/// Decodes an entry's `event` field into a request body, according to the entry's content type.
 fn content(entry: &RawEntry<'_>, body: &Bytes) -> Result<Bytes, &'static str> {
     let json = entry.event.map_or("null", RawValue::get);
     let text =
-        || serde_json::from_str::<String>(json).map_err(|_| "the event is not a string, as its contentType wants");
+        || serde_json::from_str::<String>(json).map_err(|_| "the event is not a string, as its contentType requires");
     let kind = essence(&entry.content_type);
     if is_json(kind) || is_cloudevent(kind) {
         return Ok(entry.event.map_or_else(|| Bytes::from_static(b"null"), |raw| body.slice_ref(raw.get().as_bytes())));
     }
     if kind.eq_ignore_ascii_case("application/octet-stream") {
-        return BASE64.decode(text()?).map(Into::into).map_err(|_| "the event is not base64, as its contentType wants");
+        return BASE64.decode(text()?).map(Into::into).map_err(|_| "the event is not base64, as its contentType requires");
     }
     let is_text = kind.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("text/"));
     if is_text || kind.eq_ignore_ascii_case("application/xml") {
@@ -334,7 +333,8 @@ fn content(entry: &RawEntry<'_>, body: &Bytes) -> Result<Bytes, &'static str> {
 mod tests {
     use super::*;
 
-    /// Small elements that take much in memory: what is wrong behind the first one too many was never looked at.
+    /// Tiny elements use a lot of memory once parsed, so parsing must stop at the limit, before it reaches the syntax
+    /// error.
     #[test]
     fn reading_ends_at_the_first_event_too_many() {
         let read = |body: &'static str| entries(&Metadata::default(), &Bytes::from_static(body.as_bytes()), 3);

@@ -1,4 +1,5 @@
-//! CloudEvents' binary mode: attributes in `ce-*` headers (HTTP) or user properties (MQTT 5.0), the body is the data. [pure]
+//! Decodes CloudEvents in binary mode: attributes are in `ce-*` headers (HTTP) or user properties (MQTT 5.0), and the
+//! body is the data. [pure]
 
 use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderValue};
@@ -9,12 +10,12 @@ use super::{Context, Draft, TYPE_DEFAULT, json};
 use crate::ingest::refusal::{Kind, Refusal};
 use tidegate_common::event::Event;
 
-/// The attributes that a request's headers give.
+/// Event attributes read from HTTP headers or MQTT user properties.
 #[derive(Debug)]
 pub struct Attributes(Draft);
 
 impl Attributes {
-    /// Reads the `ce-*` headers; `None`: there are none.
+    /// Reads the `ce-*` headers. Returns `None` if the request has none.
     pub fn of(headers: &HeaderMap, content_type: Option<&str>) -> Result<Option<Self>, Refusal> {
         let mut draft = Draft::default();
         let mut any = false;
@@ -29,14 +30,16 @@ impl Attributes {
         Ok(any.then_some(Self(draft)))
     }
 
-    /// Takes the user properties of an MQTT 5.0 message, each of which is an attribute (MQTT binding 1.0.2 §3.1.3). What cannot be an
-    /// attribute's name is for somebody else: there is no prefix that would tell them apart.
+    /// Reads attributes from the user properties of an MQTT 5.0 message (MQTT binding 1.0.2 §3.1.3).
+    ///
+    /// The binding has no prefix that marks attributes, so properties whose names are not valid attribute names are
+    /// ignored.
     pub fn of_properties(properties: &[(String, String)], content_type: Option<&str>) -> Result<Self, Refusal> {
         let mut draft = Draft::default();
         let named = |name: &str| name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
         for (name, value) in properties.iter().filter(|(name, _)| !name.is_empty() && named(name)) {
             let set = match name.as_str() {
-                "datacontenttype" => Err("is the message's content type in binary mode; leave it out".to_owned()),
+                "datacontenttype" => Err("not allowed in binary mode; set the message's content type instead".to_owned()),
                 name => draft.set(name, value.clone()),
             };
             set.map_err(|reason| Refusal::new(Kind::InvalidEvent, format!("user property {name:?}: {reason}")))?;
@@ -45,11 +48,11 @@ impl Attributes {
         Ok(Self(draft))
     }
 
-    /// The event whose data is `body`.
+    /// Builds an event with these attributes and `body` as its data.
     pub fn event(self, context: &Context, body: &Bytes) -> Result<Event, Refusal> {
         let draft = Draft { data: body.clone(), ..self.0 };
-        // What claims to be JSON is checked here: later there is nobody left to tell. An event may have no data, and
-        // libraries name its type all the same.
+        // Validate JSON now, while the sender can still be told. An empty body is allowed, because libraries set a
+        // content type even for events without data.
         if !body.is_empty() && draft.datacontenttype.as_deref().is_some_and(is_json) {
             json::peek(body)?;
         }
@@ -59,14 +62,16 @@ impl Attributes {
 
 fn take(draft: &mut Draft, attribute: &str, value: &HeaderValue) -> Result<(), String> {
     if attribute == "datacontenttype" {
-        return Err("header ce-datacontenttype must not be sent; Content-Type is that attribute in binary mode".into());
+        return Err("header ce-datacontenttype is not allowed in binary mode; use Content-Type instead".into());
     }
     draft.set(attribute, header_text(value).map_err(|reason| format!("header ce-{attribute}: {reason}"))?)
 }
 
-/// A header's value as CloudEvents' HTTP binding §3.1.3.2 decodes it: double quotes and backslash escapes of an
-/// older specification are undone, then every percent-encoded byte, and the result must be UTF-8. What is UTF-8
-/// already is taken, too: CloudEvents' library for Go encodes nothing.
+/// Decodes a header value as the CloudEvents HTTP binding specifies (§3.1.3.2).
+///
+/// First removes the double quotes and backslash escapes of older specification versions, then percent-decodes. The
+/// result must be UTF-8. Unencoded UTF-8 is also accepted, because the CloudEvents library for Go does not encode
+/// values.
 fn header_text(value: &HeaderValue) -> Result<String, String> {
     let text = std::str::from_utf8(value.as_bytes());
     let text = text.map_err(|_| "has bytes that are not UTF-8; percent-encode the text as UTF-8".to_owned())?;

@@ -1,21 +1,21 @@
-//! What every JSON body goes through before its content is looked at. [pure]
+//! Checks the encoding, syntax and nesting depth of JSON bodies before they are decoded. [pure]
 
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// Deepest nesting taken. Skipping over `data` needs no stack, but whoever parses it later has limits
-/// (serde_json's is 128 as well): what is acknowledged here must not be poison there.
+/// Maximum nesting depth of a JSON body. Skipping `data` needs no stack, but consumers must be able to parse every
+/// acknowledged event, and serde_json's limit is also 128.
 pub const DEPTH_MAX: usize = 128;
 
-/// What a first look at a JSON text shows.
+/// Result of a shallow scan of a JSON text.
 #[derive(Clone, Copy, Debug)]
 pub struct Peek {
-    /// It is an object with the key that every CloudEvent has.
+    /// Whether the text is an object with a `specversion` key, which marks a CloudEvent.
     pub has_specversion: bool,
 }
 
-/// Checks that `body` is one JSON text, not too deep, and looks at its keys.
+/// Validates that `body` is a single JSON value within [`DEPTH_MAX`], and scans its top-level keys.
 pub fn peek(body: &[u8]) -> Result<Peek, Refusal> {
     let text = text(body)?;
     let mut json = serde_json::Deserializer::from_str(text);
@@ -28,10 +28,10 @@ pub fn peek(body: &[u8]) -> Result<Peek, Refusal> {
     Ok(Peek { has_specversion })
 }
 
-/// `body` as text that is not nested too deep.
+/// Returns `body` as a string after checking that it is UTF-8 and within [`DEPTH_MAX`].
 pub fn text(body: &[u8]) -> Result<&str, Refusal> {
     let text = std::str::from_utf8(body).map_err(|e| {
-        Refusal::new(Kind::MalformedBody, format!("not UTF-8 after byte {}; JSON is UTF-8 (RFC 8259)", e.valid_up_to()))
+        Refusal::new(Kind::MalformedBody, format!("not UTF-8 after byte {}; JSON must be UTF-8 (RFC 8259)", e.valid_up_to()))
     })?;
     if too_deep(body) {
         return Err(Refusal::new(Kind::MalformedBody, format!("JSON nested deeper than {DEPTH_MAX}; flatten it")));
@@ -39,11 +39,11 @@ pub fn text(body: &[u8]) -> Result<&str, Refusal> {
     Ok(text)
 }
 
-/// A refusal in serde_json's words and with its position.
+/// Converts a serde_json error into a rejection that includes the line and column.
 pub fn refusal(e: &serde_json::Error) -> Refusal {
     let kind = if e.is_data() { Kind::InvalidEvent } else { Kind::MalformedBody };
     let words = e.to_string();
-    // Display ends with the position; it is put in front of the reason's end in our own form.
+    // Strip serde_json's position suffix, which is added again below in our own format.
     let reason = words.split(" at line ").next().unwrap_or(&words);
     if e.line() == 0 {
         return Refusal::new(kind, reason.to_owned());
@@ -53,7 +53,7 @@ pub fn refusal(e: &serde_json::Error) -> Refusal {
 }
 
 fn too_deep(text: &[u8]) -> bool {
-    // Most bodies have fewer brackets than that in all.
+    // Fast path: most bodies have fewer than `DEPTH_MAX` opening brackets in total.
     if memchr::memchr2_iter(b'[', b'{', text).nth(DEPTH_MAX).is_none() {
         return false;
     }
@@ -83,7 +83,7 @@ fn too_deep(text: &[u8]) -> bool {
     false
 }
 
-/// Walks an object's keys and skips the values.
+/// Serde visitor that searches an object for the key `specversion` and skips all values.
 struct Keys;
 
 impl<'de> Visitor<'de> for Keys {

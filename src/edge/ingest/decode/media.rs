@@ -1,27 +1,27 @@
-//! What a request's headers say its body is. [pure]
+//! Determines the format of a request body from the request headers. [pure]
 
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 
 use super::binary::Attributes;
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// How to read a body.
+/// The format of a request body.
 #[derive(Debug)]
 pub enum Format {
-    /// JSON that is one event's data; the content type as sent.
+    /// JSON data of a single event. Holds the content type as it was sent.
     Plain(String),
-    /// One event a line.
+    /// NDJSON with one event per line.
     Lines,
     /// One CloudEvent in JSON.
     Structured,
     /// An array of CloudEvents in JSON.
     Batch,
-    /// The body is data, the attributes are headers.
+    /// Binary mode: the body is the data, and the attributes are in `ce-*` headers.
     Binary(Box<Attributes>),
 }
 
 impl Format {
-    /// Decides by `Content-Type` and the presence of `ce-*` headers.
+    /// Selects the format from `Content-Type` and the presence of `ce-*` headers.
     pub fn of(headers: &HeaderMap) -> Result<Self, Refusal> {
         let content_type = match headers.get(CONTENT_TYPE) {
             None => None,
@@ -44,8 +44,8 @@ impl Format {
             if headers.keys().any(|name| name.as_str().starts_with("ce-")) {
                 return Err(Refusal::new(
                     Kind::BadRequest,
-                    "ce-* headers describe one event and this body has many; write the attributes into the lines, \
-                     or give what all of them share as ?type=, ?source= and ?subject=",
+                    "ce-* headers describe a single event, but an NDJSON body has many; put the attributes into each \
+                     line, or pass shared ones as ?type=, ?source= and ?subject=",
                 ));
             }
             return utf8(content_type).map(|()| Self::Lines);
@@ -60,7 +60,7 @@ impl Format {
     }
 }
 
-/// Whether content of this type is JSON, as CloudEvents' JSON format §3.1 decides: `*/json` or `*/*+json`.
+/// Returns `true` for `*/json` and `*/*+json`, the JSON content types of the CloudEvents JSON format (§3.1).
 pub fn is_json(content_type: &str) -> bool {
     let essence = essence(content_type);
     let subtype = essence.split_once('/').map_or("", |(_, subtype)| subtype);
@@ -82,7 +82,7 @@ fn ends_with(text: &str, suffix: &str) -> bool {
         .is_some_and(|end| end.eq_ignore_ascii_case(suffix))
 }
 
-/// JSON is UTF-8 (RFC 8259 §8.1): another charset is a promise the body cannot keep.
+/// Rejects any `charset` parameter that is not compatible with UTF-8, which JSON requires (RFC 8259 §8.1).
 fn utf8(content_type: Option<&str>) -> Result<(), Refusal> {
     for parameter in content_type.unwrap_or_default().split(';').skip(1) {
         let Some((name, value)) = parameter.split_once('=') else { continue };
@@ -91,7 +91,7 @@ fn utf8(content_type: Option<&str>) -> Result<(), Refusal> {
         if name.trim().eq_ignore_ascii_case("charset") && !known {
             return Err(Refusal::new(
                 Kind::UnsupportedMediaType,
-                format!("charset {value:?} is not taken; JSON is UTF-8 (RFC 8259)"),
+                format!("charset {value:?} is not supported; JSON must be UTF-8 (RFC 8259)"),
             ));
         }
     }
@@ -100,14 +100,14 @@ fn utf8(content_type: Option<&str>) -> Result<(), Refusal> {
 
 fn unsupported(essence: &str) -> Refusal {
     let what = match essence {
-        "" => "there is no Content-Type".to_owned(),
-        // What curl -d sends when nobody tells it otherwise.
+        "" => "the Content-Type header is missing".to_owned(),
+        // This is the default content type of `curl -d`.
         "application/x-www-form-urlencoded" => {
-            "Content-Type application/x-www-form-urlencoded is not taken (curl -d sends it by default; add -H \
+            "Content-Type application/x-www-form-urlencoded is not supported (curl -d sends it by default; add -H \
              'Content-Type: application/json')"
                 .to_owned()
         }
-        other => format!("Content-Type {other:?} is not taken"),
+        other => format!("Content-Type {other:?} is not supported"),
     };
     Refusal::new(
         Kind::UnsupportedMediaType,

@@ -8,9 +8,9 @@
 //! | `application/cloudevents-batch+json` | each element of the array | the same |
 //! | any other, with `ce-*` headers | the body (binary mode) | the body |
 //!
-//! What a sender leaves out: id → UUIDv7 (marked as ours); source → `/devices/<subject>`, without a subject
+//! Defaults for missing attributes: id → UUIDv7 (marked as generated); source → `/devices/<subject>`, without a subject
 //! `/nodes/<node>`; time → now; type → `?type=`, else `reading` for plain data (a CloudEvent must have one);
-//! subject → the device of the path, else `?subject=`. A subject that contradicts the path is refused.
+//! subject → the device of the path, else `?subject=`. A subject that contradicts the path is rejected.
 
 mod binary;
 mod json;
@@ -28,29 +28,29 @@ pub use json::text as json_text;
 pub use media::{Format, is_json};
 pub(in crate::ingest) use structured::BASE64;
 
-/// Type of plain data whose sender names none.
+/// Default event type for plain data.
 pub const TYPE_DEFAULT: &str = "reading";
 
-/// What the request says about its events outside of the body, and what fills gaps.
+/// Request-level values that supply defaults and limits for decoding a body.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// This gateway's id.
+    /// The gateway's node ID, used in the default `source`.
     pub node: String,
-    /// The device of the path: every event must be its.
+    /// The device in the URL path. Every event's subject must match it.
     pub device: Option<String>,
-    /// Subject for events that name none.
+    /// Default subject for events without one.
     pub subject: Option<String>,
-    /// Source for events that name none.
+    /// Default source for events without one.
     pub source: Option<String>,
-    /// Type for events that name none.
+    /// Default type for events without one.
     pub ty: Option<String>,
-    /// When the request came.
+    /// Arrival time of the request, used as the default event time.
     pub now: Timestamp,
-    /// Most events in one request.
+    /// Maximum number of events in one request.
     pub max_events: usize,
 }
 
-/// The attributes of one event as far as its sender gave them.
+/// The attributes and data that the sender provided, before defaults are applied.
 #[derive(Debug, Default)]
 struct Draft {
     specversion: bool,
@@ -66,12 +66,12 @@ struct Draft {
 }
 
 impl Draft {
-    /// Takes one attribute by its CloudEvents name. The error is a sentence for the sender.
+    /// Sets one attribute by its CloudEvents name. The error is a message for the sender.
     fn set(&mut self, name: &str, value: String) -> Result<(), String> {
         let slot = match name {
             "specversion" => {
                 if value != "1.0" {
-                    return Err(format!("specversion {value:?} is not known; this gateway takes CloudEvents \"1.0\""));
+                    return Err(format!("specversion {value:?} is not supported; send CloudEvents \"1.0\""));
                 }
                 return if std::mem::replace(&mut self.specversion, true) { Err(twice(name)) } else { Ok(()) };
             }
@@ -87,11 +87,12 @@ impl Draft {
             "subject" => &mut self.subject,
             "datacontenttype" => &mut self.datacontenttype,
             "dataschema" => &mut self.dataschema,
-            // Not only in Event::check: six bytes of JSON take a hundred here, and a small compressed body has millions.
+            // `Event::check` would be too late: six bytes of JSON need a hundred in memory, and a small compressed body
+            // can hold millions of attributes.
             _ if self.extensions.len() == EXTENSIONS_MAX => {
                 return Err(format!("more than {EXTENSIONS_MAX} extension attributes; send fewer"));
             }
-            // Event::check judges the name and finds what is given twice.
+            // `Event::check` validates the name and detects duplicates.
             _ => {
                 self.extensions.push((name.to_owned(), value));
                 return Ok(());
@@ -109,7 +110,8 @@ fn twice(name: &str) -> String {
 }
 
 impl Context {
-    /// Fills the gaps and checks the result. `ty` is the type if neither the event nor the request has one.
+    /// Applies the defaults and validates the event. `ty` is the type to use if neither the event nor the request has
+    /// one.
     fn finish(&self, draft: Draft, ty: Option<&str>) -> Result<Event, Refusal> {
         let subject = self.subject_of(draft.subject)?;
         let ty = draft.ty.or_else(|| self.ty.clone()).or_else(|| ty.map(str::to_owned)).ok_or_else(|| {
@@ -141,7 +143,8 @@ impl Context {
             (Some(device), Some(named)) if *device != named => Err(Refusal::new(
                 Kind::SubjectMismatch,
                 format!(
-                    "subject {named:?} is not the device of the path, {device:?}; leave it out, or post to /v1/events"
+                    "subject {named:?} differs from the device in the path, {device:?}; omit the subject, or post to \
+                     /v1/events"
                 ),
             )),
             (Some(device), _) => Ok(Some(device.clone())),
@@ -151,7 +154,7 @@ impl Context {
     }
 }
 
-/// What a path segment of a URI may not contain as it is (RFC 3986 §3.3).
+/// Characters that must be percent-encoded in a URI path segment (RFC 3986 §3.3).
 pub const SEGMENT: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS
     .add(b' ')
     .add(b'"')
@@ -170,28 +173,28 @@ pub const SEGMENT: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS
     .add(b'|')
     .add(b'}');
 
-/// The events of a body.
+/// The events decoded from one request body.
 #[derive(Debug)]
 pub struct Decoded {
-    /// At least one.
+    /// The events in body order. Never empty.
     pub events: Vec<Event>,
-    /// How the sender knows them.
+    /// Position of each event in the body, for error messages.
     pub places: Places,
 }
 
-/// What the sender calls the n-th event.
+/// Maps the index of a decoded event to its position in the request body.
 #[derive(Debug)]
 pub enum Places {
-    /// There is only one.
+    /// The body is a single event.
     Single,
-    /// By its index in an array.
+    /// The body is a JSON array, so positions are array indexes.
     Indexes,
-    /// By its line; blank lines count.
+    /// The line number of each event. Blank lines are counted.
     Lines(Vec<usize>),
 }
 
 impl Places {
-    /// The place of event `i`.
+    /// Returns the position of event `i` in the body, or `None` for a single event.
     pub fn of(&self, i: usize) -> Option<Place> {
         match self {
             Self::Single => None,
@@ -201,8 +204,9 @@ impl Places {
     }
 }
 
-/// Reads the events of `body`: all of them, at least one, or the first thing that is wrong.
-/// Data are slices of `body`, not copies, wherever the format allows.
+/// Decodes all events in `body`, or returns the first error. A body without events is an error.
+///
+/// Where the format allows it, event data is a slice of `body` instead of a copy.
 pub fn decode(format: Format, context: &Context, body: &Bytes) -> Result<Decoded, Refusal> {
     let event = match format {
         Format::Lines => return lines(context, body),
@@ -221,8 +225,8 @@ fn plain(datacontenttype: &str, context: &Context, body: &Bytes) -> Result<Event
     if json::peek(body)?.has_specversion {
         return Err(Refusal::new(
             Kind::UnsupportedMediaType,
-            "the body is a CloudEvent (it has \"specversion\"); send it with Content-Type: application/cloudevents+json, \
-             or take \"specversion\" out if it is plain data",
+            "the body is a CloudEvent (it has \"specversion\"); send it with Content-Type: \
+             application/cloudevents+json, or remove \"specversion\" if it is plain data",
         ));
     }
     let data = body.clone();
@@ -263,7 +267,7 @@ fn too_many(max: usize) -> Refusal {
 }
 
 fn no_event() -> Refusal {
-    Refusal::new(Kind::MalformedBody, "the body holds no event; send at least one")
+    Refusal::new(Kind::MalformedBody, "the body contains no event; send at least one")
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! CloudEvents' JSON format: one event, or an array of them, in one pass over the text. [pure]
+//! Decodes the CloudEvents JSON format, as a single event or an array, in one pass over the text. [pure]
 //!
-//! `data` is kept as exactly the bytes that were sent: what a device signed or hashed stays what it was.
+//! `data` is preserved byte for byte, so a device's signature or hash over it stays valid.
 
 use std::borrow::Cow;
 
@@ -15,20 +15,20 @@ use super::{Context, Draft, json, no_event, too_many};
 use crate::ingest::refusal::{Kind, Place, Refusal};
 use tidegate_common::event::Event;
 
-/// The format asks for RFC 4648 §4; encoders without padding are common on devices.
+/// Base64 decoder for `data_base64` (RFC 4648 §4). Padding is optional, because many devices omit it.
 pub const BASE64: GeneralPurpose = GeneralPurpose::new(
     &base64::alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// The one event of a structured-mode body.
+/// Decodes a structured-mode body, which holds a single event.
 pub fn one(context: &Context, body: &Bytes) -> Result<Event, Refusal> {
     let mut json = serde_json::Deserializer::from_str(json::text(body)?);
     let draft = DraftOf { body }.deserialize(&mut json).and_then(|draft| json.end().map(|()| draft));
     finish(context, draft.map_err(|e| json::refusal(&e))?)
 }
 
-/// The events of a batch, in their order.
+/// Decodes a JSON array of events, preserving their order.
 pub fn batch(context: &Context, body: &Bytes) -> Result<Vec<Event>, Refusal> {
     let mut progress = Progress::default();
     let mut json = serde_json::Deserializer::from_str(json::text(body)?);
@@ -56,7 +56,7 @@ fn finish(context: &Context, draft: Draft) -> Result<Event, Refusal> {
     context.finish(draft, None)
 }
 
-/// Where a batch's reading stands, for the error.
+/// How far parsing of a batch got, so that an error can name the event.
 #[derive(Default)]
 struct Progress {
     current: Option<usize>,
@@ -94,7 +94,7 @@ impl<'de> Visitor<'de> for Batch<'_> {
 }
 
 struct DraftOf<'a> {
-    /// What the text is a part of: data are slices of it.
+    /// The whole request body, from which event data is sliced.
     body: &'a Bytes,
 }
 
@@ -147,8 +147,9 @@ impl<'de> Visitor<'de> for DraftOf<'_> {
     }
 }
 
-/// `data` as CloudEvents' JSON format §3.1 reads it: a string is the content itself if the content is not JSON;
-/// everything else is JSON, kept byte by byte.
+/// Sets the event's data from the `data` field (CloudEvents JSON format §3.1).
+///
+/// If the content type is not JSON, a string is the content itself. Any other value is JSON and is kept byte for byte.
 fn take_json(draft: &mut Draft, body: &Bytes, raw: &RawValue) -> Result<(), serde_json::Error> {
     let bytes = raw.get().as_bytes();
     let is_text = draft.datacontenttype.as_deref().is_some_and(|t| !is_json(t));
@@ -161,7 +162,7 @@ fn take_json(draft: &mut Draft, body: &Bytes, raw: &RawValue) -> Result<(), serd
     Ok(())
 }
 
-/// A string, borrowed where it has no escapes.
+/// Deserializes a string, borrowing it from the input if it has no escapes.
 pub struct Key;
 
 impl<'de> DeserializeSeed<'de> for Key {
@@ -188,8 +189,9 @@ impl<'de> Visitor<'de> for Key {
     }
 }
 
-/// An attribute's value as text: strings, integers and booleans have a canonical one (CloudEvents 1.0 §"Type
-/// System"); null means the attribute is not there (JSON format §2.2).
+/// Deserializes an attribute value into its canonical string form (CloudEvents 1.0, "Type System").
+///
+/// Accepts strings, integers and booleans. `null` means that the attribute is absent (JSON format §2.2).
 struct Value<'a> {
     name: &'a str,
 }

@@ -1,4 +1,4 @@
-//! Tests of decoding: every content type, every refusal with its line or index.
+//! Tests decoding of every content type, and every rejection with its line or index.
 
 use super::*;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
@@ -39,7 +39,7 @@ fn every_refusal_names_its_event() {
         (format!("[{ok},{{}}]"), Kind::InvalidEvent, "\"specversion\" is missing"),
         (format!("[{ok},7]"), Kind::InvalidEvent, "a CloudEvent, a JSON object"),
         (format!("[{ok},{{\"id\":}}]"), Kind::MalformedBody, "column"),
-        (format!("[{ok},{}]", ok.replace("1.0", "0.3")), Kind::InvalidEvent, "\"0.3\" is not known"),
+        (format!("[{ok},{}]", ok.replace("1.0", "0.3")), Kind::InvalidEvent, "\"0.3\" is not supported"),
         (format!("[{ok},{}]", ok.replace("\"t\"", "\"\"")), Kind::InvalidEvent, "\"type\" is empty"),
         (format!("[{ok},{}]", ok.replace("\"1\"", "1.5")), Kind::InvalidEvent, "attribute \"id\" to be a string"),
         (format!("[{ok},{}]", ok.replace("\"1\"", "{}")), Kind::InvalidEvent, "attribute \"id\" to be a string"),
@@ -75,7 +75,8 @@ fn a_body_of_nothing_or_of_too_much_is_refused() {
     assert_eq!(refused("application/cloudevents-batch+json", &four).kind, Kind::TooManyEvents);
 }
 
-/// Small texts that take much in memory: what is wrong behind the first attribute too many was never looked at.
+/// Tiny attributes use a lot of memory once parsed, so parsing must stop at the limit, before it reaches the syntax
+/// error.
 #[test]
 fn reading_ends_at_the_first_extension_attribute_too_many() {
     let begun = r#"{"specversion":"1.0","id":"1","source":"s","type":"t""#;
@@ -159,7 +160,7 @@ proptest! {
         }
     }
 
-    /// What is plain JSON to serde_json is plain JSON here, and its bytes are kept.
+    /// Any JSON that serde_json produces is accepted, and its bytes are preserved.
     #[test]
     fn plain_json_is_kept(numbers in proptest::collection::vec(any::<f64>(), 0..5), text in "\\PC{0,20}") {
         let body = serde_json::json!({ "n": numbers, "t": text }).to_string();

@@ -1,4 +1,4 @@
-//! Binds the HTTP interface early, and makes connections of what it accepts.
+//! Binds the HTTP ports early during startup, and later accepts connections on them.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use tidegate_common::security::places::Places;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Http;
 
-/// A bound socket: devices can connect, and are answered once it is started.
+/// The bound HTTP and HTTPS sockets. Clients can already connect, but are served only after [`Listener::start`].
 #[derive(Debug)]
 pub struct Listener {
     socket: Bound,
@@ -18,7 +18,8 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Binds `http.listen` and `http.tls_listen`. Needs no runtime, so that a taken port is known before anything slow begins.
+    /// Binds `http.listen` and `http.tls_listen`. Needs no async runtime, so a port conflict is reported before the
+    /// slow part of startup.
     pub fn bind(http: &Http) -> Result<Self, BindError> {
         let socket = Bound::bind("HTTP", "http.listen", http.listen)?;
         let tls = |address| Bound::bind("HTTPS", "http.tls_listen", address);
@@ -26,24 +27,24 @@ impl Listener {
         Ok(Self { socket, tls_socket, connections_wanted: http.max_connections, connections_elsewhere: 0 })
     }
 
-    /// Leaves open files for so many connections of other ways in.
+    /// Reserves file descriptors for this many connections of other ingest protocols.
     #[must_use]
     pub fn beside(self, connections_elsewhere: usize) -> Self {
         Self { connections_elsewhere, ..self }
     }
 
-    /// The address, with the port the system chose if 0 was asked for.
+    /// Returns the bound address, including the port that the OS chose if port 0 was configured.
     pub fn local_addr(&self) -> SocketAddr {
         self.socket.local_addr()
     }
 
-    /// The same of `http.tls_listen`, if that is set.
+    /// Returns the bound address of `http.tls_listen`, if that is set.
     pub fn tls_local_addr(&self) -> Option<SocketAddr> {
         self.tls_socket.as_ref().map(Bound::local_addr)
     }
 
-    /// Accepts and answers until `tasks` stops; then finishes what is in flight, each connection within
-    /// [`connection::SHUTDOWN_GRACE`].
+    /// Serves connections until `tasks` stops. Each connection then has [`connection::SHUTDOWN_GRACE`] to finish its
+    /// request.
     pub fn start(self, tasks: &Tasks, gateway: Gateway) {
         let connections_max =
             connections_max("http.max_connections", self.connections_wanted, self.connections_elsewhere);
@@ -54,10 +55,10 @@ impl Listener {
         let server = connection::Server::new(shared.clone());
         let sockets = [Some((self.socket, None)), self.tls_socket.map(|socket| (socket, tls))];
         let sockets: Vec<_> = sockets.into_iter().flatten().collect();
-        // Each port holds a place while it waits for the next client; see the MQTT listener.
+        // Each port holds a connection permit while it waits for the next client. See the MQTT listener.
         let places = Places::new(connections_max + sockets.len() - 1);
         for (socket, tls) in sockets {
-            tracing::info!(address = %socket.local_addr(), tls = tls.is_some(), connections_max, "HTTP ingest listens");
+            tracing::info!(address = %socket.local_addr(), tls = tls.is_some(), connections_max, "listening for HTTP connections");
             let (group, shared, server, places) = (tasks.clone(), shared.clone(), server.clone(), places.clone());
             tasks.spawn("http accept", async move {
                 let errors = &shared.counters.accept_errors;

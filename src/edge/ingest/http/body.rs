@@ -1,4 +1,4 @@
-//! Takes a request's body off the wire: never more than the limits, never longer than the time-out.
+//! Reads a request body within the size limit, the memory budget and the timeout.
 
 use std::time::Duration;
 
@@ -9,17 +9,18 @@ use hyper::body::Body;
 use super::budget::{Exhausted, Lease};
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// How much of a body is taken.
+/// Size and time limits for reading one request body.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Bytes as sent.
+    /// Maximum body size in bytes, before decompression.
     pub max_bytes: u64,
-    /// From the first wait to the last byte.
+    /// Maximum time to receive the whole body.
     pub timeout: Duration,
 }
 
-/// Reads `body` to its end. What it holds in memory is charged to `lease`.
-/// A length that is announced too large is refused before a byte is read (and before "100 Continue" is sent).
+/// Reads `body` to its end and charges the memory to `lease`.
+///
+/// An oversized `Content-Length` is rejected before any byte is read and before "100 Continue" is sent.
 pub async fn gather<B>(body: &mut B, bounds: Bounds, lease: &mut Lease) -> Result<Bytes, Refusal>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -32,7 +33,7 @@ where
         Ok(result) => result,
         Err(_) => Err(Refusal::new(
             Kind::BodyTimeout,
-            format!("the body did not arrive within {} s; send less at once", bounds.timeout.as_secs_f32()),
+            format!("the body did not arrive within {} s; send smaller requests", bounds.timeout.as_secs_f32()),
         )),
     }
 }
@@ -45,7 +46,7 @@ where
     let Some(first) = next(body).await? else { return Ok(Bytes::new()) };
     check(first.len() as u64, max_bytes)?;
     lease.grow(first.len()).map_err(memory_full)?;
-    // Nearly every body comes in one piece: it is used where hyper has put it, without a copy.
+    // Nearly every body arrives in one frame, which is used directly from hyper's buffer without a copy.
     if body.is_end_stream() {
         return Ok(first);
     }
@@ -70,20 +71,23 @@ fn append(whole: &mut Vec<u8>, chunk: &Bytes, max_bytes: u64, lease: &mut Lease)
     Ok(())
 }
 
-/// By how much to enlarge a buffer of `length` bytes: half of it, so that copying stays cheap, in steps that do
-/// not take much more of the budget than the body needs, and not beyond what may come.
+/// Returns how many bytes to add to a full buffer of `length` bytes.
+///
+/// Growing by half keeps copying cheap. The step is capped so that it reserves little more of the budget than the body
+/// needs, and stops just past `max_bytes`.
 pub fn more_room(length: usize, max_bytes: u64) -> usize {
     let room = usize::try_from(max_bytes).unwrap_or(usize::MAX).saturating_sub(length).saturating_add(1);
     (length / 2).clamp(ROOM_BYTES_MIN, ROOM_BYTES_MAX).min(room)
 }
 
-/// Little: with 16 KiB for each of them, four thousand bodies of two bytes that never end would take all of `http.max_memory`.
+/// Minimum growth of a body buffer, in bytes. With 16 KiB, four thousand unfinished two-byte bodies would exhaust
+/// `http.max_memory`.
 const ROOM_BYTES_MIN: usize = 1 << 10;
 
-/// Sixteen steps to the largest body there is by default.
+/// Maximum growth of a body buffer, in bytes: a sixteenth of the largest body allowed by default.
 const ROOM_BYTES_MAX: usize = 4 << 20;
 
-/// The next piece that holds data; trailers are passed over.
+/// Returns the next non-empty data frame, skipping trailers.
 async fn next<B>(body: &mut B) -> Result<Option<Bytes>, Refusal>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -93,7 +97,7 @@ where
         let frame = frame.map_err(|e| {
             Refusal::new(
                 Kind::MalformedBody,
-                format!("the body ended before it was complete, or is framed wrongly: {e}"),
+                format!("the body is truncated or its framing is invalid: {e}"),
             )
         })?;
         if let Ok(data) = frame.into_data()
@@ -116,16 +120,18 @@ fn too_large(max_bytes: u64) -> Refusal {
     )
 }
 
-/// The answer when the budget for bodies is used up: by others, or by this one alone.
+/// Returns the rejection for an exhausted memory budget: temporary if other requests hold the memory, permanent if this
+/// one can never fit.
 pub fn memory_full(exhausted: Exhausted) -> Refusal {
     match exhausted {
         Exhausted::Now => Refusal::new(
             Kind::MemoryFull,
-            "the gateway holds as many bodies as http.max_memory allows; nothing was stored, send it again in a moment",
+            "the memory for request bodies is exhausted (http.max_memory); nothing was stored, retry shortly",
         ),
         Exhausted::Ever => Refusal::new(
             Kind::BodyTooLarge,
-            "the request needs more memory than http.max_memory allows for all; send several requests, or raise it",
+            "the request alone needs more memory than http.max_memory allows; send several requests, or raise the \
+             limit",
         ),
     }
 }

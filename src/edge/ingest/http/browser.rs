@@ -1,10 +1,11 @@
-//! A browser gives no orders for a page that is not this gateway's own.
+//! Protects state-changing requests against cross-site request forgery and DNS rebinding.
 //!
-//! A page of any site can make the browser of whoever reads it send requests here: from this machine, or from a closed network
-//! in which everybody may do everything. It cannot hide that: browsers add `Origin` and `Sec-Fetch-Site`. And a name that was
-//! made to lead here afterwards (DNS rebinding) makes its page look like one of ours, but stands in `Host`: so without a
-//! credential a browser's order must be sent to an address, to localhost or a name in `.local`, or by HTTPS, where the certificate
-//! proves the name.
+//! Any web page can make a visitor's browser send requests to the gateway, from localhost or from a closed network
+//! without authentication. The page cannot hide this, because browsers add `Origin` and `Sec-Fetch-Site`.
+//!
+//! With DNS rebinding the page appears to be same-origin, but the attacker's domain shows in `Host`. A browser request
+//! without credentials must therefore go to an IP address, to localhost or to a `.local` name, or use HTTPS, where the
+//! certificate proves the name.
 
 use std::net::IpAddr;
 
@@ -13,28 +14,30 @@ use hyper::header::{AUTHORIZATION, HOST, ORIGIN};
 
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// Refuses an order that somebody else's page may have sent. Programs send none of these headers, and pass.
+/// Rejects a request that a page of another site may have sent. Non-browser clients send neither `Origin` nor
+/// `Sec-Fetch-Site` and always pass.
 pub fn check(headers: &HeaderMap) -> Result<(), Refusal> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let (origin, site, host) = (text(ORIGIN.as_str()), text("sec-fetch-site"), text(HOST.as_str()).unwrap_or_default());
     if origin.is_none() && site.is_none() {
         return Ok(());
     }
-    let refuse = |why| Err(Refusal::new(Kind::Forbidden, format!("this order was sent by a browser {why}")));
+    let refuse = |why| Err(Refusal::new(Kind::Forbidden, format!("this request was sent by a browser {why}")));
     let (scheme, from) = origin.and_then(|origin| origin.split_once("://")).unwrap_or_default();
     let is_own = origin.is_none() || from.eq_ignore_ascii_case(host);
     if !is_own || site.is_some_and(|site| !["same-origin", "none"].contains(&site)) {
-        return refuse("for a page of another site: use curl, or tidegate command");
+        return refuse("for a page of another site; use curl or tidegate command");
     }
     if headers.contains_key(AUTHORIZATION) || scheme == "https" || is_address(host) {
         return Ok(());
     }
     refuse(
-        "to a name that anybody can make lead here: send it to the gateway's address, by HTTPS, or with a credential",
+        "to a host name that is open to DNS rebinding; use the gateway's IP address, HTTPS, or credentials",
     )
 }
 
-/// Whether a WebSocket is opened for a page that is not of this machine. Ports do not count: MQTT has one that serves no pages.
+/// Returns `true` if a WebSocket handshake comes from a page on another host. Ports are ignored, because the MQTT port
+/// serves no pages.
 pub fn is_foreign_page(headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let Some(origin) = text(ORIGIN.as_str()) else { return false };
@@ -43,14 +46,16 @@ pub fn is_foreign_page(headers: &HeaderMap) -> bool {
     !name_of(from).eq_ignore_ascii_case(name_of(host)) || scheme != "https" && !is_address(host)
 }
 
-/// Whether `host`, perhaps with a port, is an address, localhost or a name in `.local`, which no DNS can give away: the last is asked
-/// for in the machine's own network alone (RFC 6762 §3).
+/// Returns `true` if `host` (with optional port) is safe from DNS rebinding: an IP address, localhost or a `.local`
+/// name.
+///
+/// `.local` names are resolved only on the local link (RFC 6762 §3).
 fn is_address(host: &str) -> bool {
     let name = name_of(host).to_ascii_lowercase();
     name == "localhost" || name.ends_with(".local") || name.parse::<IpAddr>().is_ok()
 }
 
-/// `host` without its port.
+/// Returns `host` without its port.
 fn name_of(host: &str) -> &str {
     match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,

@@ -1,4 +1,4 @@
-//! How much memory all bodies together may take. Over it, a request is refused instead of the process killed.
+//! Limits the total memory of request bodies, so that overload rejects requests instead of getting the process killed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,10 +8,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use tidegate_common::sys::fair_share::FairShare;
 use tidegate_common::sys::senders::Senders;
 
-/// Share of the budget that one sender may use. A single lease may exceed it, so that the largest allowed body gets through.
+/// Share of the budget that one sender may use. A single reservation may exceed it, so that the largest allowed body
+/// still fits.
 const SHARE: FairShare = FairShare(7);
 
-/// The bytes that may be held. Cheap to clone.
+/// A byte budget shared by all request bodies and messages in memory. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Budget(Arc<Inner>);
 
@@ -20,31 +21,31 @@ struct Inner {
     max: u64,
     used: AtomicU64,
     shown: Gauge,
-    /// What each sender has.
+    /// Bytes currently reserved by each sender.
     senders: Senders<AtomicU64>,
 }
 
-/// There is not enough left.
+/// The reason why a reservation cannot grow.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Exhausted {
-    /// Others hold it: later there may be.
+    /// Other reservations hold the memory, so a retry may succeed.
     Now,
-    /// One lease wants more than there is in all.
+    /// The reservation alone is larger than the whole budget.
     Ever,
 }
 
 impl Budget {
-    /// A budget of `max` bytes; `shown` follows what is used.
+    /// Creates a budget of `max` bytes that reports its usage to the gauge `shown`.
     pub fn new(max: u64, shown: Gauge) -> Self {
         Self(Arc::new(Inner { max, used: AtomicU64::new(0), shown, senders: Senders::default() }))
     }
 
-    /// A share of nothing yet.
+    /// Returns an empty reservation that is not subject to a sender's fair share.
     pub fn lease(&self) -> Lease {
         Lease { budget: self.clone(), held: 0, own: None }
     }
 
-    /// The same, for what somebody sends: all of it leaves something to others.
+    /// Returns an empty reservation that counts toward the fair share of `sender`.
     pub fn lease_of(&self, sender: &str) -> Lease {
         Lease { budget: self.clone(), held: 0, own: Some(self.0.senders.of(sender, AtomicU64::default)) }
     }
@@ -55,17 +56,17 @@ impl Budget {
     }
 }
 
-/// A share of the budget, given back when dropped.
+/// A part of the memory budget, released when dropped.
 #[derive(Debug)]
 pub struct Lease {
     budget: Budget,
     held: u64,
-    /// What its sender has in all its leases.
+    /// Total bytes in all reservations of the same sender.
     own: Option<Arc<AtomicU64>>,
 }
 
 impl Lease {
-    /// Takes `more` bytes, or nothing.
+    /// Reserves `more` additional bytes. On error the reservation is unchanged.
     pub fn grow(&mut self, more: usize) -> Result<(), Exhausted> {
         let inner = &self.budget.0;
         let more = more as u64;
@@ -81,12 +82,11 @@ impl Lease {
         Ok(())
     }
 
-    /// Bytes that it has.
     pub fn held(&self) -> usize {
         usize::try_from(self.held).unwrap_or(usize::MAX)
     }
 
-    /// Has `bytes` then if there is as much; less can always be had.
+    /// Grows or shrinks the reservation to `bytes`. Shrinking always succeeds.
     pub fn resize(&mut self, bytes: usize) -> Result<(), Exhausted> {
         match bytes.checked_sub(self.held()) {
             Some(more) => self.grow(more),
@@ -147,7 +147,7 @@ mod tests {
         let mut other = budget.lease_of("other");
         assert_eq!(other.grow(50), Ok(()));
         assert_eq!(budget.lease_of("hog").grow(1), Err(Exhausted::Now));
-        // Alone it would get that.
+        // This request would fit if there were no other client.
         assert_eq!(budget.lease_of("other").grow(701), Err(Exhausted::Now));
         assert_eq!(budget.lease_of("other").grow(801), Err(Exhausted::Ever));
         drop(hog);

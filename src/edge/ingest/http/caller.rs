@@ -1,4 +1,4 @@
-//! Who is behind a connection's requests: what each shows is judged once, and again when it changes or is revoked.
+//! Authenticates the requests of an HTTP connection, and caches the result until the credentials change or are revoked.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
@@ -12,15 +12,15 @@ use rustls_pki_types::CertificateDer;
 use crate::ingest::identity::{ConnectionGuard, Denied, Gate, Identity, Presented, Refused, Wait, seconds};
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// One connection's sender.
+/// Authentication state of one HTTP connection.
 pub struct Caller {
     peer: IpAddr,
     certificate: Option<CertificateDer<'static>>,
-    /// Requests of one connection come one after the other: nobody waits for this.
+    /// The last authentication result. The lock is uncontended, because a connection handles one request at a time.
     known: Mutex<Option<Known>>,
 }
 
-/// Who showed what last.
+/// The connection's most recent `Authorization` header and the identity that it authenticated.
 struct Known {
     authorization: Option<HeaderValue>,
     identity: Identity,
@@ -28,17 +28,17 @@ struct Known {
 }
 
 impl Caller {
-    /// `certificate`: the client's, verified by TLS.
+    /// Creates the state for a new connection. `certificate` is the client certificate that TLS has verified.
     pub fn new(peer: SocketAddr, certificate: Option<CertificateDer<'static>>) -> Self {
         Self { peer: peer.ip().to_canonical(), certificate, known: Mutex::default() }
     }
 
-    /// Whether it is on this machine.
+    /// Returns `true` if the client connected from a loopback address.
     pub fn is_local(&self) -> bool {
         self.peer.is_loopback()
     }
 
-    /// Who sends a request with these headers. The refusal is in the log of refusals already.
+    /// Authenticates a request with these headers. Failed logins are already in the audit log when this returns.
     pub async fn identify(&self, gate: &Gate, headers: &HeaderMap) -> Result<Identity, Refusal> {
         let mut shown = headers.get_all(AUTHORIZATION).iter();
         let authorization = shown.next();
@@ -55,11 +55,11 @@ impl Caller {
             user: credential.user(),
             secret: credential.secret(),
             bearer: credential.bearer(),
-            // What such a page may not send is refused by its headers (`browser`).
+            // Cross-site requests are rejected separately, in `cross_site`.
             foreign_page: false,
         };
         let identity = gate.identify(presented).await.map_err(|denied| refusal(&denied))?;
-        // The place of whoever it was before is free first: it may be the same device with a new token.
+        // Release the previous identity's connection slot first, since this may be the same device with a new token.
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = None;
         let place = gate.enter(&identity, false).map_err(|denied| refusal(&denied))?;
         let known = Known { authorization: authorization.cloned(), identity: identity.clone(), _place: place };
@@ -74,7 +74,7 @@ impl Caller {
         same.then(|| known.identity.clone())
     }
 
-    /// That it is an operator: by role, or on this machine, or in open mode.
+    /// Requires operator access, which is granted by role, to local clients, and to everyone in open mode.
     pub async fn operates(&self, gate: &Gate, headers: &HeaderMap, what: &str) -> Result<(), Refusal> {
         if gate.is_open() || self.is_local() {
             return Ok(());
@@ -88,12 +88,12 @@ impl Caller {
     }
 }
 
-/// What an `Authorization` header says (RFC 9110 §11.6.2).
+/// A parsed `Authorization` header (RFC 9110 §11.6.2).
 enum Credential<'a> {
     None,
     Bearer(&'a str),
     Basic(String, Vec<u8>),
-    /// A scheme that is not known here, or a header that is damaged: a credential that nothing can be right about.
+    /// An unsupported scheme or a malformed header. Authentication always fails with it.
     Unknown(&'a [u8]),
 }
 
@@ -103,14 +103,14 @@ impl<'a> Credential<'a> {
         let unknown = Self::Unknown(header.as_bytes());
         let Some((scheme, rest)) = header.to_str().ok().and_then(|text| text.split_once(' ')) else { return unknown };
         let rest = rest.trim_start_matches(' ');
-        // A scheme's letters may be capitals (RFC 9110 §11.1).
+        // Scheme names are case-insensitive (RFC 9110 §11.1).
         if scheme.eq_ignore_ascii_case("bearer") {
             return Self::Bearer(rest);
         }
         if !scheme.eq_ignore_ascii_case("basic") {
             return unknown;
         }
-        // The name ends at the first colon (RFC 7617 §2).
+        // The user name ends at the first colon (RFC 7617 §2).
         let decoded = STANDARD.decode(rest).ok();
         let split = decoded.as_deref().and_then(|all| Some(all.split_at(all.iter().position(|b| *b == b':')?)));
         match split.and_then(|(user, rest)| Some((std::str::from_utf8(user).ok()?, rest.get(1..)?))) {
@@ -136,7 +136,6 @@ impl<'a> Credential<'a> {
     }
 }
 
-/// `denied` as an answer.
 fn refusal(denied: &Denied) -> Refusal {
     let kind = match denied {
         Denied::NoCredential | Denied::BadCredential | Denied::NotTaken(_) => Kind::Unauthorized,
@@ -149,26 +148,25 @@ fn refusal(denied: &Denied) -> Refusal {
     Refusal::new(kind, denied.to_string()).after(denied.wait())
 }
 
-/// The identity was revoked while its request was on the way.
+/// Returns the rejection for an identity that was revoked while its request was in flight.
 pub fn revoked() -> Refusal {
-    Refusal::new(Kind::Unauthorized, "the credential was withdrawn or has changed; nothing was stored")
+    Refusal::new(Kind::Unauthorized, "the credential was revoked or has changed; nothing was stored")
 }
 
-/// Somebody sends events of a subject that is not its own.
+/// Returns the rejection for an event with a subject that the sender may not use.
 pub fn wrong_subject(identity: &Identity, subject: &str) -> Refusal {
     Refusal::new(
         Kind::Forbidden,
         format!(
-            "{:?} may not send events of subject {subject:?}; its own name is taken if there is none (speaks_for in the \
-             devices file allows others)",
+            "{:?} may not send events of subject {subject:?}; omit the subject to use the device's own name, or add \
+             it to speaks_for in the devices file",
             identity.name()
         ),
     )
 }
 
-/// A quota is used up.
 pub fn over_quota(wait: Wait) -> Refusal {
-    let detail = format!("the quota of {} is used up; nothing was stored, wait {} s", wait.limit, seconds(wait.time));
+    let detail = format!("the quota of {} is exceeded; nothing was stored, wait {} s", wait.limit, seconds(wait.time));
     Refusal::new(Kind::QuotaExceeded, detail).after(Some(wait.time))
 }
 

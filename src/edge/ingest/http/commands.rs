@@ -1,15 +1,17 @@
-//! Commands and configurations of devices: operators send them, devices take and answer them.
+//! Serves the HTTP API through which operators send commands and configurations, and devices fetch them and report
+//! results.
 //!
 //! ```text
-//! POST   /v1/devices/{device}/commands              an operator sends one → 201
-//! GET    /v1/devices/{device}/commands              the device takes them: Server-Sent Events, or a long poll
-//! GET    /v1/devices/{device}/commands/{id}         where it is; ?wait=30s: until it is over
-//! DELETE /v1/devices/{device}/commands/{id}         an operator takes it back
-//! POST   /v1/devices/{device}/commands/{id}/result  the device answers
-//! GET, PUT, DELETE /v1/devices/{device}/config      the newest counts; If-None-Match and ?wait=30s to wait for a newer one,
-//!                                                   If-Match to change only the one that was seen
+//! POST   /v1/devices/{device}/commands              an operator sends a command → 201
+//! GET    /v1/devices/{device}/commands              the device fetches commands: Server-Sent Events or long poll
+//! GET    /v1/devices/{device}/commands/{id}         a command's state; ?wait=30s waits until it has finished
+//! DELETE /v1/devices/{device}/commands/{id}         an operator cancels a command
+//! POST   /v1/devices/{device}/commands/{id}/result  the device reports the result
+//! GET, PUT, DELETE /v1/devices/{device}/config      the latest wins; If-None-Match and ?wait=30s wait for a newer one,
+//!                                                   If-Match makes a change conditional
 //! ```
-//! Who waits holds no body, takes one of [`listeners_max`] places, and costs nothing while nothing happens.
+//!
+//! A waiting client holds one of [`listeners_max`] slots, but no body memory, and uses no CPU while idle.
 
 mod config;
 mod json;
@@ -44,16 +46,16 @@ use tidegate_common::security::places;
 use tidegate_config::units::parse_duration;
 use tidegate_storage::journal::{AppendError, JournalError};
 
-/// Longest wait for the disk before the sender is told.
+/// Maximum time to wait for the disk before the request fails.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who may wait at once, of `connections_max`: a quarter is left for everything else, so that devices that listen cannot keep
-/// out those that send.
+/// Returns how many clients may wait for commands concurrently. A quarter of `connections_max` stays free, so that
+/// waiting devices cannot lock out senders.
 pub fn listeners_max(connections_max: usize) -> usize {
     (connections_max / 4 * 3).max(1)
 }
 
-/// What a request is about; device and id as in the path, percent-encoded.
+/// The resource that a request addresses. Device and command ID are still percent-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     /// `…/commands`
@@ -67,7 +69,7 @@ pub enum Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    /// Reads a path; one slash at its end does no harm.
+    /// Parses a URL path, ignoring one trailing slash.
     pub fn of(path: &'a str) -> Option<Self> {
         let rest = path.strip_prefix("/v1/devices/")?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
@@ -93,20 +95,20 @@ impl<'a> Target<'a> {
     }
 }
 
-/// What someone wants with a device.
+/// The kind of access to a device's commands that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Take its commands and configuration, answer them: the device itself, or an operator.
+    /// Fetch commands and configuration, and report results. Allowed for the device itself and for operators.
     Take,
-    /// Send it something, or take that back: an operator.
+    /// Send or cancel commands and configuration. Allowed for operators only.
     Send,
 }
 
-/// Who a request speaks for, as far as this file wants to know.
+/// The permissions of an identity that the command API checks.
 pub trait Speaker: Sync {
-    /// May send commands to devices.
+    /// Returns `true` if the identity may send commands to devices.
     fn is_operator(&self) -> bool;
-    /// May speak for this device.
+    /// Returns `true` if the identity may act on behalf of `device`.
     fn may_speak_for(&self, device: &str) -> bool;
 }
 
@@ -120,14 +122,14 @@ impl Speaker for Identity {
     }
 }
 
-/// `hint`: how to become an operator.
+/// Checks that `who` may perform `action` on `device`. `hint` explains how to get operator access.
 fn authorize(who: &dyn Speaker, device: &str, action: Action, hint: impl Fn() -> String) -> Result<(), Refusal> {
     match action {
         _ if who.is_operator() => Ok(()),
         Action::Take if who.may_speak_for(device) => Ok(()),
         Action::Take => Err(Refusal::new(
             Kind::Forbidden,
-            format!("only device {device:?} itself or an operator may do this; these credentials are another's"),
+            format!("only device {device:?} itself or an operator may do this; the credentials belong to another device"),
         )),
         Action::Send => Err(Refusal::new(Kind::Forbidden, format!("only an operator may do this; {}", hint()))),
     }
@@ -140,16 +142,16 @@ fn denied(device: &str, action: Action) -> identity::Refused<'_> {
     }
 }
 
-/// Answers a request whose path is a [`Target`]. `true`: a part of the body was left on the wire.
+/// Handles a request whose path is a [`Target`]. The returned flag is `true` if part of the body was left unread.
 pub async fn serve(shared: &Arc<Shared>, who: &Identity, request: Request<Incoming>) -> (Answer, bool) {
     let (head, mut body) = request.into_parts();
     let answered = answer(shared, who, &head, &mut body).await;
-    // A chunked body never says that it has ended: one that was read and answered has.
+    // `is_end_stream` is never true for a chunked body, but a successful POST or PUT has read it completely.
     let taken = answered.is_ok() && matches!(head.method, Method::POST | Method::PUT);
     let body_left = !taken && !body.is_end_stream();
     let response = answered.unwrap_or_else(|refusal| {
         shared.counters.refused(refusal.kind);
-        tracing::debug!(path = head.uri.path(), status = refusal.kind.facts().status, %refusal, "refused");
+        tracing::debug!(path = head.uri.path(), status = refusal.kind.facts().status, %refusal, "rejected a request");
         let mut response = problem::answer(&refusal);
         if let Some(accepted) = response.headers_mut().get_mut("accept-post") {
             *accepted = HeaderValue::from_static("application/json");
@@ -161,7 +163,7 @@ pub async fn serve(shared: &Arc<Shared>, who: &Identity, request: Request<Incomi
 
 async fn answer(shared: &Arc<Shared>, who: &Identity, head: &Parts, body: &mut Incoming) -> Result<Answer, Refusal> {
     let Some(target) = Target::of(head.uri.path()) else {
-        return Err(Refusal::new(Kind::NotFound, "there is nothing at this path"));
+        return Err(Refusal::new(Kind::NotFound, "there is no resource at this path"));
     };
     let (Target::All(device) | Target::One(device, _) | Target::Result(device, _) | Target::Config(device)) = target;
     let device = &*decode(device)?;
@@ -170,7 +172,7 @@ async fn answer(shared: &Arc<Shared>, who: &Identity, head: &Parts, body: &mut I
         _ => Action::Send,
     };
     check_device(device).map_err(|e| Refusal::new(Kind::BadRequest, e))?;
-    // Before all else, so that nobody learns what there is.
+    // Authorize first, so that the response does not reveal which commands exist.
     if head.method != Method::GET {
         browser::check(&head.headers)?;
     }
@@ -207,25 +209,27 @@ fn id_of(encoded: &str) -> Result<Cow<'_, str>, Refusal> {
     Ok(id)
 }
 
-/// The body, with at most `bytes_max` of it. It is not compressed: nothing here is large.
+/// Reads a body of at most `bytes_max` bytes and charges it to the quota. Compression is not supported, because these
+/// bodies are small.
 async fn body_of(shared: &Shared, who: &Identity, body: &mut Incoming, bytes_max: u64) -> Result<Bytes, Refusal> {
     let mut lease = shared.budget.lease_of(&who.sender());
     let bounds = Bounds { max_bytes: bytes_max, timeout: shared.gateway.http.now().body_timeout };
     let body = gather(body, bounds, &mut lease).await?;
-    // A device's answer is an event like its others. Operators must get through also when devices use everything up.
+    // A device's result counts as an event. Operators are exempt, so that they get through when devices have used up
+    // the quota.
     let events = usize::from(!who.is_operator());
     admit(shared, who, events, events * body.len())?;
     Ok(body)
 }
 
-/// The value of each of these query parameters; another one is refused.
+/// Returns the values of the query parameters in `names`. Rejects unknown, empty and duplicate parameters.
 fn query<const N: usize>(head: &Parts, names: [&str; N]) -> Result<[Option<String>; N], Refusal> {
     let mut found = [const { None }; N];
     for pair in head.uri.query().unwrap_or_default().split('&').filter(|p| !p.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let Some(slot) = names.iter().position(|n| *n == name).and_then(|i| found.get_mut(i)) else {
             let known = if N == 0 { "none".to_owned() } else { names.join(", ") };
-            let detail = format!("query parameter {name:?} is not known; there is {known}");
+            let detail = format!("unknown query parameter {name:?}; supported parameters: {known}");
             return Err(Refusal::new(Kind::BadRequest, detail));
         };
         let value = decode(value)?.into_owned();
@@ -236,14 +240,14 @@ fn query<const N: usize>(head: &Parts, names: [&str; N]) -> Result<[Option<Strin
     Ok(found)
 }
 
-/// `?wait=`, cut to `commands.max_wait`.
+/// Parses `?wait=` and caps it at `commands.max_wait`.
 fn wait_of(shared: &Shared, wait: Option<&str>) -> Result<Duration, Refusal> {
     let Some(text) = wait else { return Ok(Duration::ZERO) };
-    let wait = parse_duration(text).map_err(|e| Refusal::new(Kind::BadRequest, format!("wait: {e}")))?;
+    let wait = parse_duration(text).map_err(|e| Refusal::new(Kind::BadRequest, format!("invalid wait parameter: {e}")))?;
     Ok(wait.min(shared.gateway.commands.wait_max()))
 }
 
-/// A place among those who wait, given back when dropped.
+/// A slot for one long poll or event stream, released when dropped.
 struct Place {
     _place: places::Place,
     shown: prometheus_client::metrics::gauge::Gauge,
@@ -256,8 +260,8 @@ impl Place {
             Refusal::new(
                 Kind::TooManyListeners,
                 format!(
-                    "as many devices wait already as may, {} in all and three quarters of them from one address: raise \
-                     http.max_connections, or poll without ?wait=",
+                    "too many devices are waiting for commands, the limit is {} in total and three quarters of that \
+                     per address; raise http.max_connections, or poll without ?wait=",
                     listeners_max(shared.gateway.http.now().max_connections)
                 ),
             )
@@ -274,7 +278,8 @@ impl Drop for Place {
     }
 }
 
-/// Looks until there is something, `wait` is over or the gateway stops. Whoever's right ends meanwhile learns nothing more.
+/// Calls `look` after every change until it returns a value, `wait` elapses or the gateway stops. Fails if the identity
+/// is revoked meanwhile.
 async fn patiently<T, F: Future<Output = Result<Option<T>, CommandError>>>(
     shared: &Shared,
     who: &Identity,
@@ -287,7 +292,7 @@ async fn patiently<T, F: Future<Output = Result<Option<T>, CommandError>>>(
     }
     let _place = Place::take(shared, who)?;
     let mut watch = shared.gateway.commands.subscribe(device);
-    // A child: waiting on the one token of all connections would make each wake-up take its lock.
+    // Use a child token, because with the shared token every wake-up of every connection would take the same lock.
     let stopping = shared.stopping.child_token();
     let end = Instant::now() + wait;
     loop {
@@ -308,13 +313,13 @@ async fn patiently<T, F: Future<Output = Result<Option<T>, CommandError>>>(
     }
 }
 
-/// Waits for the disk within [`COMMIT_TIMEOUT`].
+/// Runs a disk operation, and fails if it takes longer than [`COMMIT_TIMEOUT`].
 async fn in_time<T>(work: impl Future<Output = Result<T, CommandError>>) -> Result<T, Refusal> {
     match tokio::time::timeout(COMMIT_TIMEOUT, work).await {
         Ok(result) => result.map_err(|e| refusal(&e)),
         Err(_) => Err(Refusal::new(
             Kind::DiskSlow,
-            format!("the disk did not confirm within {} s; repeat the request", COMMIT_TIMEOUT.as_secs()),
+            format!("the disk write did not finish within {} s; retry the request", COMMIT_TIMEOUT.as_secs()),
         )),
     }
 }

@@ -1,4 +1,4 @@
-//! One connection: hyper, its limits, and the split between the hot path and the pages.
+//! Serves one HTTP connection with hyper, and dispatches its requests to the ingest, command, Dapr and admin handlers.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -29,18 +29,20 @@ use super::{Shared, pages};
 use crate::ingest::refusal::Refusal;
 use tidegate_common::security::server::ServerTls;
 
-/// Time for a connection to finish its request once the gateway stops. A commit takes milliseconds; a body
-/// that is still coming is not acknowledged, so its sender repeats it.
+/// Time for a connection to finish its request during shutdown. A commit takes milliseconds. A body that is still
+/// arriving is not acknowledged, so the sender retries it.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
-/// Most bytes hyper buffers per connection; also bounds a request's head: 32 extension attributes of 1 KiB are
-/// possible but not sensible. With hyper's default of 400 KiB, 10,000 slow heads could take 4 GB.
+/// Maximum size of hyper's buffer per connection, in bytes, which also limits the request head.
+///
+/// 32 extension attributes of 1 KiB each would be valid but are unrealistic. With hyper's default of 400 KiB, 10,000
+/// slow clients could use 4 GB.
 const BUFFER_BYTES_MAX: usize = 32 << 10;
 
-/// With or without TLS. One type, or there would be all of hyper once more for each.
+/// A plain or TLS stream. Using one type avoids compiling hyper's connection code twice.
 type Stream = either::Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// Makes connections out of streams. Cheap to clone.
+/// Serves HTTP on accepted TCP streams. Cheap to clone.
 #[derive(Clone)]
 pub struct Server {
     shared: Arc<Shared>,
@@ -53,13 +55,13 @@ impl Server {
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())
             .max_buf_size(BUFFER_BYTES_MAX)
-            // A sender may close its half after the request and still wants the answer.
+            // A client may close its write half after the request and still expect the response.
             .half_close(true);
         let pages = pages::pages(&shared);
         Self { shared, http, pages }
     }
 
-    /// Serves `stream` until either side ends it or the gateway stops.
+    /// Serves `stream` until either side closes it or the gateway stops.
     pub fn connection(
         &self,
         stream: TcpStream,
@@ -79,14 +81,14 @@ impl Server {
             () = stopping.cancelled() => return,
         };
         match accepted {
-            // On the heap: a connection without TLS must not be as large as one with it.
+            // Boxed, so that the TLS state does not enlarge the future of a plain connection.
             Ok((stream, certificate)) => {
                 let stream = Stream::Right(Box::new(stream));
                 Box::pin(self.serve(stream, Caller::new(peer, certificate), peer)).await;
             }
             Err(reason) => {
                 self.shared.counters.tls_failed.inc();
-                tracing::debug!(%peer, %reason, "no TLS");
+                tracing::debug!(%peer, %reason, "TLS handshake failed");
             }
         }
     }
@@ -102,11 +104,12 @@ impl Server {
         let (shared, pages) = (self.shared.clone(), self.pages.clone());
         let caller = Arc::new(caller);
         let open = Open::new(&shared);
-        // A child: waiting on the one token of all connections would make each request take its lock.
+        // Use a child token, because with the shared token every request of every connection would take the same lock.
         let stopping = shared.stopping.child_token();
         let mut http = self.http.clone();
-        // Runs from the moment a head may come, so it also ends idle connections. A quarter more than is promised: who sends again
-        // after just that time would write into a connection that is being closed, and lose the request (RFC 9112 §9.5).
+        // This timer starts as soon as hyper waits for a request head, so it also closes idle connections. It is 25%
+        // longer than configured: otherwise a client that sends at exactly that interval would write into a closing
+        // connection and lose the request (RFC 9112 §9.5).
         let timeout = self.shared.gateway.http.now().header_timeout;
         http.header_read_timeout(timeout + timeout / 4);
         let connection = http.serve_connection(
@@ -123,12 +126,13 @@ impl Server {
                     connection.as_mut().graceful_shutdown();
                     match tokio::time::timeout(SHUTDOWN_GRACE, connection).await {
                         Ok(ended) => ended,
-                        Err(_) => return tracing::debug!(%peer, "connection cut: its request did not end in time"),
+                        Err(_) => return tracing::debug!(%peer, "closed the connection because its request did not finish within the shutdown grace \
+                             period"),
                     }
                 }
             };
             if let Err(reason) = ended {
-                tracing::debug!(%peer, %reason, "connection ended");
+                tracing::debug!(%peer, %reason, "HTTP connection ended with an error");
             }
         }
     }
@@ -141,9 +145,9 @@ async fn answer(
     unread: Arc<AtomicBool>,
     request: Request<Incoming>,
 ) -> Result<Answer, Infallible> {
-    // The POST of events is answered before warp, not for speed: `benches/http_ingest.rs` shows no cost of warp's
-    // routing beyond the noise (8.9 to 9.1 us CPU a request against 8.5 to 9.6 without it). But warp hands out the
-    // body as an opaque stream, and a refusal must know whether a part of the body is left on the wire.
+    // Event POSTs bypass warp, but not for speed: `benches/http_ingest.rs` shows that warp's routing costs nothing
+    // beyond noise (8.9 to 9.1 us of CPU per request against 8.5 to 9.6 without it). The reason is that warp exposes
+    // the body as an opaque stream, and a rejection must know whether part of the body is still unread.
     let (mut response, body_left) = if Target::wanted(&request) {
         let (response, body_left) = events::post(&shared, &caller, request).await;
         (response.map(Either::Left), body_left)
@@ -178,11 +182,13 @@ async fn answer(
     Ok(response)
 }
 
-/// What tells of this gateway's inside is for operators, and for who is on this machine: its supervisor and its agent for
-/// metrics. Whether it lives and is ready, everybody may know; the status page itself says nothing.
+/// Paths that reveal internal state and are limited to operators and local clients, such as a supervisor or a metrics
+/// agent.
+///
+/// Liveness, readiness and the static files of the status page are public.
 const FOR_OPERATORS: [&str; 4] = ["/metrics", "/v1/status", "/v1/status/history", "/v1/devices"];
 
-/// Whether the pages may be seen.
+/// Requires operator access if the request is for one of the [`OPERATOR_PATHS`].
 async fn admitted(shared: &Shared, caller: &Caller, request: &Request<Incoming>) -> Result<(), Refusal> {
     match for_operators(request.uri().path()) {
         Some(page) => caller.operates(&shared.gateway.gate, request.headers(), page).await,
@@ -190,18 +196,18 @@ async fn admitted(shared: &Shared, caller: &Caller, request: &Request<Incoming>)
     }
 }
 
-/// One slash at the end does no harm, as warp sees it for the pages.
+/// Looks up `path` in [`OPERATOR_PATHS`], ignoring one trailing slash as warp does.
 fn for_operators(path: &str) -> Option<&'static str> {
     let path = path.strip_suffix('/').unwrap_or(path);
     FOR_OPERATORS.into_iter().find(|page| *page == path)
 }
 
-/// What is left of the body would be read as the next request's head: this was the last one.
+/// Sets `Connection: close`, because an unread part of the body would be parsed as the next request.
 fn close(response: &mut Response<AnswerBody>) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
 }
 
-/// Counts a connection while it lives.
+/// Keeps a connection counted in the open connections gauge until dropped.
 struct Open(Arc<Shared>);
 
 impl Open {

@@ -1,5 +1,5 @@
-//! `GET /v1/devices?name=`: who there is, from all that the gateway knows: whose events came in since the start, who is in the
-//! devices file, who has an MQTT session.
+//! Serves `GET /v1/devices?name=`, which merges the devices that have sent events since startup, the devices file and
+//! the MQTT sessions.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,44 +13,43 @@ use super::{Shared, problem};
 use crate::ingest::heard::Device;
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// Most devices in one answer; who looks for another one names a part of its name.
+/// Maximum number of devices in one response. The `name` filter finds the others.
 const SHOWN_MAX: usize = 500;
 
-/// Most MQTT sessions that are looked at: the broker waits meanwhile.
+/// Maximum number of MQTT sessions to inspect, because the broker is locked meanwhile.
 const CLIENTS_MAX: usize = 20_000;
 
 #[derive(Debug, Default, Serialize)]
 struct Known {
     name: String,
-    /// Events that came in since the start.
+    /// Number of events received since startup.
     events: u64,
-    /// Since the last one; null: none since the start.
+    /// Time since the last event, or `null` if there was none since startup.
     seconds_ago: Option<u64>,
-    /// "device" or "operator", as the devices file says; null: it is not in it.
+    /// `"device"` or `"operator"`, or `null` if the device is not in the devices file.
     role: Option<&'static str>,
     disabled: bool,
-    /// Null: it has no MQTT session.
+    /// The device's MQTT state, or `null` if it has no session.
     mqtt: Option<Mqtt>,
 }
 
 #[derive(Debug, Default, Serialize)]
 struct Mqtt {
     connected: bool,
-    /// Messages that wait for it.
+    /// Number of messages queued for the device.
     queued: usize,
 }
 
 #[derive(Debug, Serialize)]
 struct Answer {
-    /// Those that were heard last come first.
+    /// The matching devices, most recently seen first.
     devices: Vec<Known>,
-    /// Devices that fit and are not shown.
+    /// Number of matching devices beyond the response limit.
     left_out: usize,
-    /// More were heard than are remembered: those that were heard longest ago may be missing.
+    /// Whether the activity table overflowed, so that the least recently seen devices may be missing.
     forgotten: bool,
 }
 
-/// The answer to `method` with `query`.
 pub fn answer(shared: &Shared, method: &Method, query: &str) -> Page {
     if ![Method::GET, Method::HEAD].contains(method) {
         return problem::method_not_allowed("GET, HEAD");
@@ -68,10 +67,10 @@ fn part_of_name(query: &str) -> Result<String, Refusal> {
         Some(("name", part)) if !part.contains('&') => {
             match percent_decode_str(&part.replace('+', " ")).decode_utf8() {
                 Ok(part) => Ok(part.to_lowercase()),
-                Err(_) => refuse("the query's name is not UTF-8 once percent-decoded"),
+                Err(_) => refuse("query parameter \"name\" is not UTF-8 once percent-decoded"),
             }
         }
-        _ => refuse("there is one query parameter, name: a part of the device's name"),
+        _ => refuse("the only supported query parameter is name, which matches part of a device's name"),
     }
 }
 
@@ -98,7 +97,7 @@ fn list(shared: &Shared, part: &str) -> Answer {
         (mqtt.connected, mqtt.queued) = (mqtt.connected | client.connected, mqtt.queued + client.queued);
     }
     let mut devices: Vec<Known> = all.into_values().collect();
-    // Stable: those without events stay in the order of their names.
+    // The sort is stable, so devices without events stay ordered by name.
     devices.sort_by_key(|known| Reverse(known.seconds_ago.map(Reverse)));
     let left_out = devices.len().saturating_sub(SHOWN_MAX);
     devices.truncate(SHOWN_MAX);

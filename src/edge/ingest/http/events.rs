@@ -1,4 +1,5 @@
-//! POST of events: body → events → one append → its receipt as the answer. The hot path.
+//! Handles event POSTs, the hot path: decodes the body, appends the events as one batch, and responds with the outbox's
+//! receipt.
 
 use std::time::{Duration, Instant};
 
@@ -23,32 +24,35 @@ use tidegate_common::event::trace::TraceContext;
 use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_storage::outbox::{AppendError, Durable, Writer};
 
-/// Longest wait for the disk before the sender is told. Beyond it most clients have given up;
-/// what is in the outbox by then stays in it.
+/// Maximum time to wait for the disk before the request fails. Most clients have timed out by then. Events that reached
+/// the outbox stay there.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Larger bodies are decoded on a thread that may block: parsing 128 KiB takes about a millisecond on the
-/// slowest gateway, which other connections can wait; 64 MiB would make them wait for a second.
+/// Largest body, in bytes, that is decoded on the async thread instead of a blocking one.
+///
+/// Parsing 128 KiB takes about a millisecond on the slowest gateway, which other connections can tolerate. 64 MiB would
+/// block them for a second.
 pub(super) const INLINE_BYTES_MAX: usize = 128 << 10;
 
-/// The same for gzip: a thousandfold inflation of this is a megabyte. (zstd always goes to the other thread:
-/// a frame of a few bytes may need its 8 MiB window.)
+/// Largest gzip body, in bytes, that is decoded on the async thread. At a ratio of 1000 it inflates to a megabyte.
+///
+/// zstd always uses a blocking thread, because a frame of a few bytes may need an 8 MiB window.
 const INLINE_GZIP_BYTES_MAX: usize = 1 << 10;
 
-/// What one event holds in memory beside the record's bytes, for the budget.
+/// Memory overhead of one event beyond its encoded size, charged to the memory budget.
 const EVENT_BYTES: usize = size_of::<Event>();
 
-/// Where a POST is addressed.
+/// The endpoint that an event POST addresses.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     /// `/v1/events`
     Events,
-    /// `/v1/devices/{device}/events`; the device as in the path, percent-encoded.
+    /// `/v1/devices/{device}/events`, with the device name still percent-encoded.
     Device(&'a str),
 }
 
 impl<'a> Target<'a> {
-    /// Reads a path; one slash at its end does no harm, as warp sees it for the pages.
+    /// Parses a URL path, ignoring one trailing slash as warp does.
     pub fn of(path: &'a str) -> Option<Self> {
         let rest = path.strip_prefix("/v1/")?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
@@ -59,24 +63,24 @@ impl<'a> Target<'a> {
         (!device.is_empty() && !device.contains('/')).then_some(Self::Device(device))
     }
 
-    /// Whether `request` is for this file at all.
+    /// Returns `true` if `request` is a POST to one of the event endpoints.
     pub fn wanted(request: &Request<Incoming>) -> bool {
         request.method() == Method::POST && Target::of(request.uri().path()).is_some()
     }
 }
 
-/// What was put on disk, and where.
+/// The outbox's receipt for a request's events, and the lane that stored them.
 pub(super) struct Receipt {
     durable: Durable,
     writer: Writer,
 }
 
-/// Answers a POST of events. `true`: a part of the body was left on the wire.
+/// Handles a POST of events. The returned flag is `true` if part of the body was left unread.
 pub async fn post(shared: &Shared, caller: &Caller, request: Request<Incoming>) -> (Response<Full<Bytes>>, bool) {
     let begun = Instant::now();
     let (head, mut body) = request.into_parts();
     let taken = take(shared, caller, &head, &mut body).await;
-    // (A chunked body never says that it has ended, so is_end_stream alone would not do.)
+    // `is_end_stream` is never true for a chunked body, so it cannot decide this alone.
     let body_left = taken.is_err() && !body.is_end_stream();
     let stored = match taken {
         Ok(work) => store(shared, work, begun).await,
@@ -90,7 +94,7 @@ pub async fn post(shared: &Shared, caller: &Caller, request: Request<Incoming>) 
             if facts.status == StatusCode::PAYLOAD_TOO_LARGE.as_u16() {
                 shared.gateway.gate.turned_away(facts.slug);
             }
-            tracing::debug!(path = head.uri.path(), status = refusal.kind.facts().status, %refusal, "refused");
+            tracing::debug!(path = head.uri.path(), status = refusal.kind.facts().status, %refusal, "rejected a request");
             problem::answer(&refusal)
         }
     };
@@ -98,7 +102,7 @@ pub async fn post(shared: &Shared, caller: &Caller, request: Request<Incoming>) 
     (response, body_left)
 }
 
-/// Judges the head, then takes the body off the wire.
+/// Authenticates the client and validates the headers, then reads the body.
 async fn take(shared: &Shared, caller: &Caller, head: &Parts, body: &mut Incoming) -> Result<Work, Refusal> {
     let http = shared.gateway.http.now();
     let identity = caller.identify(&shared.gateway.gate, &head.headers).await?;
@@ -112,7 +116,7 @@ async fn take(shared: &Shared, caller: &Caller, head: &Parts, body: &mut Incomin
     Ok(Work { raw, encoding, format, context, identity, lease, max_inflated: http.max_inflated, trace })
 }
 
-/// Makes events of the body and puts them on disk.
+/// Decodes the body and appends its events to the outbox.
 async fn store(shared: &Shared, mut work: Work, begun: Instant) -> Result<Receipt, Refusal> {
     let (identity, came) = (work.identity.clone(), Came { begun, trace: work.trace.take() });
     let (decoded, lease) =
@@ -120,15 +124,15 @@ async fn store(shared: &Shared, mut work: Work, begun: Instant) -> Result<Receip
     keep(shared, &identity, (decoded, came), lease, None).await
 }
 
-/// How events came, for their traces.
+/// Tracing information about the request that carried a batch of events.
 pub(super) struct Came {
-    /// When their sender began.
+    /// Time at which the request arrived.
     pub begun: Instant,
-    /// For those that say nothing of theirs.
+    /// The request's trace context, used for events without their own.
     pub trace: Option<TraceContext>,
 }
 
-/// Puts events on disk, in the lane that is named for them or else that of their types.
+/// Checks, scores and appends events to `lane` if given, otherwise to the lane for their type.
 pub(super) async fn keep(
     shared: &Shared,
     identity: &Identity,
@@ -181,13 +185,13 @@ fn disk_slow(lane: &str) -> Refusal {
     Refusal::new(
         Kind::DiskSlow,
         format!(
-            "lane {lane}: the disk did not confirm within {seconds} s; the events may still be stored: send them again \
-             with the same ids, and they will be stored once"
+            "lane {lane}: the disk write did not finish within {seconds} s, but the events may still be stored; \
+             resend them with the same ids, duplicates are dropped"
         ),
     )
 }
 
-/// What comes last before the disk: the credential still holds, and the quota allows it.
+/// Performs the last checks before an append: the credential is still valid and the quota is not exceeded.
 pub(super) fn admit(shared: &Shared, identity: &Identity, events: usize, bytes: usize) -> Result<(), Refusal> {
     if identity.is_revoked() {
         return Err(caller::revoked());
@@ -198,7 +202,7 @@ pub(super) fn admit(shared: &Shared, identity: &Identity, events: usize, bytes: 
     })
 }
 
-/// That the sender may speak for `subject`.
+/// Checks that the sender may send events with `subject`.
 fn may_speak(shared: &Shared, identity: &Identity, subject: &str) -> Result<(), Refusal> {
     if identity.may_speak_for(subject) {
         return Ok(());
@@ -207,7 +211,8 @@ fn may_speak(shared: &Shared, identity: &Identity, subject: &str) -> Result<(), 
     Err(caller::wrong_subject(identity, subject))
 }
 
-/// The one lane of all events, that each is the sender's own, and that each of them fits into the outbox.
+/// Returns the lane of the events, after checking that they all share it, have permitted subjects and fit
+/// `outbox.max_event`.
 fn check(shared: &Shared, identity: &Identity, decoded: &Decoded, named: Option<&str>) -> Result<Writer, Refusal> {
     let router = shared.gateway.router.table();
     let max = shared.gateway.max_event;
@@ -219,7 +224,7 @@ fn check(shared: &Shared, identity: &Identity, decoded: &Decoded, named: Option<
         let bytes = record::encoded_len(event) as u64;
         if bytes > max {
             let detail =
-                format!("{bytes} bytes as stored, at most {max} are taken; split it, or raise outbox.max_event");
+                format!("the event has {bytes} bytes as stored, the limit is {max}; split it, or raise outbox.max_event");
             return Err(Refusal::new(Kind::EventTooLarge, detail).at(decoded.places.of(i)));
         }
         let writer = router.choose(named, &event.ty);
@@ -228,10 +233,11 @@ fn check(shared: &Shared, identity: &Identity, decoded: &Decoded, named: Option<
             return Err(mixed(event, first.lane(), writer.lane()).at(decoded.places.of(i)));
         }
     }
-    lane.cloned().ok_or_else(|| Refusal::new(Kind::MalformedBody, "the body holds no event; send at least one"))
+    lane.cloned().ok_or_else(|| Refusal::new(Kind::MalformedBody, "the body contains no event; send at least one"))
 }
 
-/// A request is all or nothing, and only one lane's append is: two appends could end half done.
+/// Returns the rejection for events of different lanes. A request must be atomic, and only an append to a single lane
+/// is.
 fn mixed(event: &Event, first: &str, other: &str) -> Refusal {
     Refusal::new(
         Kind::MixedLanes,
@@ -267,7 +273,7 @@ fn context(shared: &Shared, identity: &Identity, head: &Parts) -> Result<Context
     for pair in head.uri.query().unwrap_or_default().split('&').filter(|p| !p.is_empty()) {
         parameter(&mut context, pair)?;
     }
-    // Before the body is on its way: its events are that device's or it is refused anyway.
+    // Check before reading the body, since all its events must belong to this device.
     if let Some(device) = &context.device {
         may_speak(shared, identity, device)?;
     }
@@ -284,7 +290,7 @@ fn parameter(context: &mut Context, pair: &str) -> Result<(), Refusal> {
         "source" => &mut context.source,
         "type" => &mut context.ty,
         _ => {
-            let detail = format!("query parameter {name:?} is not known; there are type, subject and source");
+            let detail = format!("unknown query parameter {name:?}; use type, subject or source");
             return Err(Refusal::new(Kind::BadRequest, detail));
         }
     };
@@ -298,13 +304,13 @@ fn parameter(context: &mut Context, pair: &str) -> Result<(), Refusal> {
     if let (Some(device), Some(subject)) = (&context.device, &context.subject)
         && device != subject
     {
-        let detail = format!("?subject={subject} is not the device of the path, {device:?}; leave one of them out");
+        let detail = format!("?subject={subject} differs from the device in the path, {device:?}; omit one of them");
         return Err(Refusal::new(Kind::SubjectMismatch, detail));
     }
     Ok(())
 }
 
-/// A body and all that is needed to make events of it, on this thread or another.
+/// A request body with everything needed to decode it, so that the work can move to a blocking thread.
 struct Work {
     raw: Bytes,
     encoding: Option<Encoding>,
@@ -313,7 +319,7 @@ struct Work {
     identity: Identity,
     lease: Lease,
     max_inflated: u64,
-    /// For the events that say nothing of theirs.
+    /// The request's trace context, used for events without their own.
     trace: Option<TraceContext>,
 }
 
@@ -335,13 +341,13 @@ impl Work {
     }
 }
 
-/// Reads a body that is large on a thread that may block, when it is its sender's turn.
+/// Runs `work` on a blocking thread once the sender has a decode permit.
 pub(super) async fn on_other_thread<T: Send + 'static>(
     shared: &Shared,
     identity: &Identity,
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
-    let closed = || Refusal::new(Kind::Internal, "decoding the body failed in a way it must not; please report it");
+    let closed = || Refusal::new(Kind::Internal, "internal error while decoding the body; please report it");
     let turn = shared.heavy.take(&identity.sender()).await.map_err(|_| closed())?;
     let done = tokio::task::spawn_blocking(move || {
         let _turn = turn;
@@ -352,7 +358,7 @@ pub(super) async fn on_other_thread<T: Send + 'static>(
 
 fn accepted(receipt: &Receipt) -> Response<Full<Bytes>> {
     let Durable { accepted, repeated, first, last } = receipt.durable;
-    // A lane's name is lower-case letters, digits and '-': nothing to escape.
+    // Lane names contain only lowercase letters, digits and '-', so they need no JSON escaping.
     let lane = receipt.writer.lane();
     let repeated = if repeated == 0 { String::new() } else { format!(",\"repeated\":{repeated}") };
     let body = format!("{{\"accepted\":{accepted},\"lane\":\"{lane}\",\"first\":{first},\"last\":{last}{repeated}}}\n");

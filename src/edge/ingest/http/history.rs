@@ -1,7 +1,8 @@
-//! The last hours in numbers, for the status page: who opens it sees at once what has happened.
+//! Records recent per-lane statistics, so that the status page can draw charts as soon as it opens.
 //!
-//! Two rings for each lane: a point every 5 s for a quarter of an hour, one every 2 min for a day; at most 29 KB a lane.
-//! Time is counted in the process' own seconds: a gateway's clock may jump by decades when it first finds the network.
+//! Each lane has two ring buffers: one point every 5 s for 15 minutes, and one every 2 minutes for a day, at most 29 KB
+//! in total. Times are seconds of process uptime, because a gateway's clock may jump by decades when it first reaches
+//! the network.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,10 +16,10 @@ use super::Gateway;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_storage::outbox::LaneStatus;
 
-/// What a lane does now is what it did over so many of the finer points, half a minute.
+/// Number of fine-grained points (half a minute) over which a lane's current event rate is computed.
 const PACE_POINTS: usize = 7;
 
-/// How often there is a point, and how many are kept.
+/// Sampling interval and capacity of each ring buffer.
 const RINGS: [Ring; 2] = [Ring { step_s: 5, points: 180 }, Ring { step_s: 120, points: 720 }];
 
 #[derive(Clone, Copy)]
@@ -27,7 +28,7 @@ struct Ring {
     points: usize,
 }
 
-/// A lane at one moment.
+/// One sample of a lane's counters and link state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Point {
     at_s: u64,
@@ -39,7 +40,7 @@ struct Point {
 
 type Lanes = BTreeMap<String, VecDeque<Point>>;
 
-/// The rings. Cheap to clone.
+/// Ring buffers of recent samples for all lanes. Cheap to clone.
 #[derive(Clone)]
 pub struct History {
     started: Instant,
@@ -52,24 +53,25 @@ impl Default for History {
     }
 }
 
-/// `/v1/status/history`.
+/// Response body of `/v1/status/history`.
 #[derive(Debug, Serialize)]
 pub struct Answer {
-    /// The process runs for so long: there are no points from before.
+    /// Process uptime. No point is older than this.
     uptime_seconds: u64,
-    /// The finer ring first.
+    /// The ring buffers, finest resolution first.
     rings: Vec<RingAnswer>,
 }
 
 #[derive(Debug, Serialize)]
 struct RingAnswer {
     step_seconds: u64,
-    /// Of each lane, oldest first: seconds ago; last sequence accepted, last confirmed; bytes that wait; 1 while the link is up.
+    /// Points per lane, oldest first: age in seconds, last accepted and last confirmed sequence number, backlog in
+    /// bytes, and 1 if the link was up.
     lanes: BTreeMap<String, Vec<[u64; 5]>>,
 }
 
 impl History {
-    /// Takes points until `stop`.
+    /// Samples all lanes periodically until `stop` is cancelled.
     pub async fn run(self, gateway: Gateway, stop: CancellationToken) {
         let mut ticks = tokio::time::interval(Duration::from_secs(RINGS[0].step_s));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -82,7 +84,7 @@ impl History {
         let links = links.snapshot();
         let mut rings = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
         for (of, ring) in rings.iter_mut().zip(RINGS) {
-            // A lane that was taken out leaves with its last point.
+            // Drop the history of lanes that were removed.
             of.retain(|name, _| lanes.iter().any(|lane| lane.lane == *name));
             for lane in lanes {
                 let points = of.entry(lane.lane.clone()).or_default();
@@ -103,8 +105,10 @@ impl History {
         }
     }
 
-    /// Events a second of a lane in the last half minute, as far as its link was up: taken in, and confirmed by Pulsar.
-    /// `None`: too short to tell.
+    /// Returns a lane's accepted and confirmed events per second over the last half minute, counting only the time
+    /// since the link came up.
+    ///
+    /// Returns `None` if there are too few points.
     pub fn pace(&self, lane: &str) -> Option<[f64; 2]> {
         let rings = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
         let points = rings[0].get(lane)?.iter().rev().take(PACE_POINTS).take_while(|point| point.is_up);
@@ -114,7 +118,7 @@ impl History {
         Some(events.map(|events| events as f64 / seconds))
     }
 
-    /// Everything, as the page wants it.
+    /// Returns all points in the format of `/v1/status/history`.
     pub fn answer(&self) -> Answer {
         self.answer_at(self.started.elapsed().as_secs())
     }

@@ -1,4 +1,4 @@
-//! Compressed bodies: `Content-Encoding: gzip` and `zstd`, with a cap on what comes out.
+//! Decompresses `gzip` and `zstd` request bodies, with a limit on the output size.
 
 use std::io::{self, Read};
 
@@ -9,24 +9,25 @@ use super::body::{memory_full, more_room};
 use super::budget::Lease;
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// What is taken, as `Accept-Encoding` says it (RFC 7694).
+/// The supported encodings, as a value for the `Accept-Encoding` response header (RFC 7694).
 pub const ACCEPTED: &str = "gzip, zstd";
 
-/// Largest window a zstd frame may ask for: 8 MiB, as RFC 9659 sets it for HTTP. The format allows
-/// terabytes and the library 128 MiB: that much memory for a frame of a few bytes.
+/// Log2 of the largest zstd window: 8 MiB, the limit that RFC 9659 sets for HTTP.
+///
+/// The format allows terabytes and the library 128 MiB, all of which a frame of a few bytes could allocate.
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 
-/// How a body is compressed.
+/// Compression format of a request body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// RFC 1952.
+    /// gzip, as specified in RFC 1952.
     Gzip,
-    /// RFC 8878.
+    /// Zstandard, as specified in RFC 8878.
     Zstd,
 }
 
 impl Encoding {
-    /// Reads `Content-Encoding`; `None`: the body is as it is.
+    /// Parses `Content-Encoding`. Returns `None` for an uncompressed body.
     pub fn of(headers: &HeaderMap) -> Result<Option<Self>, Refusal> {
         let mut values = headers.get_all(CONTENT_ENCODING).iter();
         let Some(value) = values.next() else { return Ok(None) };
@@ -45,20 +46,21 @@ impl Encoding {
 fn unsupported(name: &str) -> Refusal {
     Refusal::new(
         Kind::UnsupportedEncoding,
-        format!("Content-Encoding {name:?} is not taken; send {ACCEPTED}, one of them, or no compression"),
+        format!("Content-Encoding {name:?} is not supported; use one of {ACCEPTED}, or no compression"),
     )
 }
 
-/// Decompresses `body`, at most to `max_bytes`. Blocks the thread: hand large bodies to one that may block.
+/// Decompresses `body`, and fails if the output exceeds `max_bytes`. This is CPU-bound, so run large bodies on a
+/// blocking thread.
 pub fn inflate(encoding: Encoding, body: &Bytes, max_bytes: u64, lease: &mut Lease) -> Result<Bytes, Refusal> {
     let malformed = |e: io::Error| {
         Refusal::new(
             Kind::MalformedBody,
-            format!("the body is not the {encoding:?} data that Content-Encoding says: {e}"),
+            format!("the body is not the {encoding:?} data that Content-Encoding declares: {e}"),
         )
     };
     match encoding {
-        // Several members in a row are one body (RFC 1952 §2.2).
+        // A gzip body may consist of several concatenated members (RFC 1952 §2.2).
         Encoding::Gzip => read_all(flate2::bufread::MultiGzDecoder::new(&body[..]), max_bytes, lease, malformed),
         Encoding::Zstd => {
             let mut frames = zstd::stream::read::Decoder::with_buffer(&body[..]).map_err(malformed)?;
@@ -79,7 +81,7 @@ fn read_all(
     let mut filled = 0;
     loop {
         if filled == out.len() {
-            // (One byte beyond the limit shows that there is more.)
+            // The buffer grows to one byte past the limit, to detect oversized output.
             let add = more_room(filled, max_bytes);
             lease.grow(add).map_err(memory_full)?;
             out.reserve_exact(add);

@@ -1,4 +1,4 @@
-//! What the HTTP way in counts.
+//! Prometheus metrics of HTTP ingest.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -9,50 +9,46 @@ use prometheus_client::metrics::histogram::Histogram;
 use crate::ingest::refusal::Kind;
 use tidegate_common::observe::metrics::family;
 
-/// Label of a status.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Code {
     code: u16,
 }
 
-/// Label of a reason.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Reason {
     reason: &'static str,
 }
 
-/// From a commit on a fast disk to the time-out for a slow one, in seconds.
+/// Histogram buckets in seconds, from a commit on a fast disk up to the commit timeout.
 const DURATION_BUCKETS_S: [f64; 13] = [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0, 30.0];
 
 tidegate_common::metrics! {
     /// Metrics of the HTTP listener. Clones share their values.
     pub struct Counters {
-        requests: Family<Code, Counter> = "http_requests", "Answers by HTTP status";
+        requests: Family<Code, Counter> = "http_requests", "HTTP responses by status code";
         refused: Family<Reason, Counter> = "http_refused",
-            "Refused requests by reason, the last part of the problem's type",
+            "Rejected requests by reason (the last segment of the problem type)",
             family(Kind::ALL.map(|kind| Reason { reason: kind.facts().slug }));
         pub accepted_events: Counter = "http_accepted_events",
-            "Events answered with 202, on disk, repeated ones included";
-        pub accepted_bytes: Counter = "http_accepted_data_bytes", "Data bytes of those events";
-        pub repeated_events: Counter = "http_repeated_events", "Accepted events that were on disk before";
+            "Events stored on disk and acknowledged with 202, including duplicates";
+        pub accepted_bytes: Counter = "http_accepted_data_bytes", "Data bytes of accepted events";
+        pub repeated_events: Counter = "http_repeated_events", "Accepted events that were duplicates of stored ones";
         pub connections: Counter = "http_connections", "Connections accepted";
-        pub connections_open: Gauge = "http_connections_open", "Connections open now";
+        pub connections_open: Gauge = "http_connections_open", "Currently open connections";
         pub accept_errors: Counter = "http_accept_errors", "Failures to accept a connection";
-        pub tls_failed: Counter = "http_tls_failed", "Connections that ended before or in the TLS handshake";
-        pub body_memory: Gauge = "http_body_memory_bytes", "Bytes held for bodies and their events now";
-        pub listeners_open: Gauge = "http_listeners_open", "Requests that wait for commands or configurations now";
-        pub duration: Histogram = "http_post_duration_seconds", "From the head of a POST of events to its answer",
+        pub tls_failed: Counter = "http_tls_failed", "Connections that closed before completing the TLS handshake";
+        pub body_memory: Gauge = "http_body_memory_bytes", "Memory currently reserved for request bodies and their events";
+        pub listeners_open: Gauge = "http_listeners_open", "Requests currently waiting for commands or configurations";
+        pub duration: Histogram = "http_post_duration_seconds", "Time from receiving the headers of an event POST to its response",
             Histogram::new(DURATION_BUCKETS_S);
     }
 }
 
 impl Counters {
-    /// Counts an answer.
     pub fn answered(&self, status: hyper::StatusCode) {
         self.requests.get_or_create(&Code { code: status.as_u16() }).inc();
     }
 
-    /// Counts a refusal.
     pub fn refused(&self, kind: Kind) {
         self.refused.get_or_create(&Reason { reason: kind.facts().slug }).inc();
     }

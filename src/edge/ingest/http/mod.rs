@@ -1,11 +1,12 @@
-//! HTTP ingest: an accept loop of our own, the POST of events, and the pages for operators.
+//! Implements the HTTP server: the accept loop, event ingest and the admin routes for operators.
 //!
 //! ```text
-//! kernel ─► accept (permits) ─► [TLS] ─► stream (stall, linger) ─► hyper ─► caller (who) ─┬─ POST events ─► events ─► outbox ─► 202
-//!                                                                                       └─ everything else ─► pages (warp)
+//! kernel ─► accept (permits) ─► [TLS] ─► stall_guard ─► hyper ─► client (auth) ─┬─ POST events ─► events ─► outbox ─► 202
+//!                                                                               └─ everything else ─► admin (warp)
 //! ```
-//! HTTP/1.1 only, also over TLS (ALPN): one event per request gains nothing from HTTP/2, and hyper-util's protocol detection
-//! has no time-out for a connection that says nothing (read in its 0.1.21).
+//!
+//! Only HTTP/1.1 is supported, also over TLS (ALPN). One event per request gains nothing from HTTP/2, and hyper-util's
+//! protocol detection has no timeout for a silent connection (seen in the source of 0.1.21).
 
 mod accept;
 mod body;
@@ -50,79 +51,72 @@ use tidegate_storage::state::State;
 
 pub use accept::Listener;
 
-/// Everything the HTTP way in needs to know of its gateway.
+/// Handles to the parts of the gateway that the HTTP server uses.
 #[derive(Clone)]
 pub struct Gateway {
-    /// `node.id`
+    /// The gateway's `node.id`.
     pub node: String,
-    /// Lanes by event type, each with its way into the outbox.
     pub router: Router,
-    /// Models that score events before they are stored.
     pub scoring: Scoring,
-    /// For the status page; events go through `router`.
+    /// Used only for status reporting. Events are appended through `router`.
     pub outbox: Outbox,
-    /// The uplink's state, for the status page.
+    /// Uplink state of each lane, for the status page.
     pub links: Links,
-    /// Labels events without a time.
+    /// Supplies the time for events that have none.
     pub clock: Clock,
-    /// Where this module registers its metrics, and what /metrics shows.
+    /// Registry that receives the HTTP metrics and is served at `/metrics`.
     pub metrics: Metrics,
-    /// `[http]`
     pub http: Settings,
-    /// `outbox.max_event`
+    /// Maximum encoded size of an event in bytes (`outbox.max_event`).
     pub max_event: u64,
-    /// Commands and configurations of devices.
     pub commands: Commands,
-    /// Keys and values of programs.
+    /// Key-value store behind Dapr's state API.
     pub state: State,
-    /// How topics become events.
+    /// Supplies the mappings from topics to events for Dapr publish calls.
     pub upstream: Upstream,
-    /// Bridges to other brokers, for the status page.
+    /// State of the bridges to other MQTT brokers, for the status page.
     pub bridges: Bridges,
-    /// Local subscribers, who may want what comes by HTTP.
+    /// Publishes HTTP events to local MQTT subscribers. `None` if MQTT is disabled.
     pub local: Option<Local>,
-    /// Who may come in.
     pub gate: Gate,
-    /// The certificate, for `http.tls_listen`.
+    /// Server certificate for `http.tls_listen`.
     pub tls: Option<ServerTls>,
-    /// Set once everything is started; until then /readyz says 503. Posts are taken regardless.
+    /// Set when startup is complete. Until then `/readyz` returns 503, but events are accepted regardless.
     pub ready: Arc<AtomicBool>,
-    /// Pushed configuration, for the status page.
+    /// State of the pushed configuration, for the status page.
     pub downlink: keeper::Status,
 }
 
-/// `[http]` as it is now; every request looks at it once. All clones see a change. Cheap to clone.
+/// The current `[http]` settings, which can change at runtime. Cheap to clone, and all clones see updates.
 #[derive(Clone, Debug)]
 pub struct Settings(Arc<RwLock<Arc<edge::Http>>>);
 
 impl Settings {
-    /// These.
     pub fn new(http: &edge::Http) -> Self {
         Self(Arc::new(RwLock::new(Arc::new(http.clone()))))
     }
 
-    /// Now.
     pub fn now(&self) -> Arc<edge::Http> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// From here on `http`; addresses, connections and memory were taken at the start.
+    /// Replaces the settings. Listen addresses, the connection limit and the memory budget keep their startup values.
     pub fn set(&self, http: &edge::Http) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(http.clone());
     }
 }
 
-/// Bodies decoded on threads that may block, at once: these are large, so more would only fill the memory
-/// and take the cores from everything else.
+/// Maximum number of bodies decoded concurrently on blocking threads. These bodies are large, so more would only use up
+/// memory and starve other tasks of CPU.
 const HEAVY_MAX: usize = 2;
 
-/// What all connections share.
+/// State shared by all HTTP connections.
 struct Shared {
     gateway: Gateway,
     counters: metrics::Counters,
     budget: budget::Budget,
     heavy: turns::Turns,
-    /// Places for those who wait for commands.
+    /// Limits the number of clients that wait for commands.
     listeners: Arc<Places>,
     started: Instant,
     history: history::History,

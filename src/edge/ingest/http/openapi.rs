@@ -1,37 +1,40 @@
-//! Makes `openapi.json`, which the gateway serves: `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` writes it. That there is
-//! nothing else in the answers is tested against a running gateway (`tests/ingest_http/openapi.rs`). Dapr's calls are Dapr's to describe.
+//! Generates the `openapi.json` that the gateway serves. Run `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` to
+//! update the file.
+//!
+//! `tests/ingest_http/openapi.rs` checks against a running gateway that responses have no undocumented fields. The Dapr
+//! calls are documented by Dapr and are not included.
 
 use serde_json::{Map, Value, json};
 
 use tidegate_common::openapi::{self, Schemas, content, reference};
 
-/// One operation.
+/// The description of one HTTP endpoint.
 struct Operation {
-    /// Method and path.
+    /// The method and path, such as `GET /v1/status`.
     of: &'static str,
-    /// Its name in programs that are made of the document.
+    /// The `operationId`, which generated clients use as the method name.
     id: &'static str,
-    /// What it does.
+    /// The summary, also used as the description of successful responses.
     text: &'static str,
-    /// Its parameters, with what they are for.
+    /// Query parameters as pairs of name and description.
     query: &'static [(&'static str, &'static str)],
-    /// A schema or a media type; empty: none.
+    /// Schema name or media type of the request body, or empty if there is no body.
     body: &'static str,
-    /// Each a status with a schema or a media type, if it has one.
+    /// Comma-separated success responses, each a status code with an optional schema name or media type.
     answers: &'static str,
-    /// Statuses with a problem document.
+    /// Space-separated status codes that come with a problem document.
     refusals: &'static str,
 }
 
-/// For a body that is a list of media types.
+/// Marker for a request body that accepts all of the event media types.
 const EVENTS: &str = "events";
 
 const SENDER: &[(&str, &str)] = &[
-    ("type", "of events that do not say theirs"),
-    ("subject", "the device, where the events do not say it"),
-    ("source", "of events that do not say theirs"),
+    ("type", "Default type for events that have none"),
+    ("subject", "Default subject (the device) for events that have none"),
+    ("source", "Default source for events that have none"),
 ];
-const WAIT: (&str, &str) = ("wait", "how long the answer may take if there is nothing yet, such as 30s");
+const WAIT: (&str, &str) = ("wait", "Maximum time to wait for a change, such as 30s");
 const STORED: &str = "400 401 403 408 413 415 429 500 503";
 const OF_COMMANDS: &str = "400 401 403 404 408 409 413 415 429 500 503 507";
 const OF_CHANGED_CONFIG: &str = "400 401 403 404 408 409 412 413 415 429 500 503 507";
@@ -41,7 +44,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "POST /v1/events",
         id: "postEvents",
-        text: "Puts events on disk, all of them or none; what is answered with 202 reaches Pulsar",
+        text: "Stores events on disk atomically. Events acknowledged with 202 are delivered to Pulsar",
         query: SENDER,
         body: EVENTS,
         answers: "202 Accepted",
@@ -50,7 +53,8 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "POST /v1/devices/{device}/events",
         id: "postEventsOfDevice",
-        text: "The same for one device. Any JSON is an event's data; repeated with the same source, id and content, it is stored once",
+        text: "Stores events of one device. Any JSON value can be the data. An event resent with the same source, id \
+             and content is stored once",
         query: SENDER,
         body: EVENTS,
         answers: "202 Accepted",
@@ -59,8 +63,9 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /v1/devices/{device}/commands",
         id: "takeCommands",
-        text: "The device's commands: with \"wait\" or \"Accept: application/json\" those that wait, else each as it comes, by Server-Sent Events",
-        query: &[WAIT, ("after", "the last command that is known already")],
+        text: "Returns the device's waiting commands with \"wait\" or \"Accept: application/json\", and otherwise \
+             streams them as Server-Sent Events",
+        query: &[WAIT, ("after", "ID of the last command that the device has received")],
         body: "",
         answers: "200 Commands",
         refusals: OF_COMMANDS,
@@ -68,7 +73,8 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "POST /v1/devices/{device}/commands",
         id: "sendCommand",
-        text: "An operator sends the device a command, which waits on disk until it is answered; the same id again is the same command",
+        text: "Sends a command, which stays on disk until the device reports a result. Resending the same id has no \
+             effect. Operators only",
         query: &[],
         body: "CommandOrder",
         answers: "200 Command, 201 Command",
@@ -77,7 +83,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /v1/devices/{device}/commands/{id}",
         id: "lookAtCommand",
-        text: "Where a command is; with \"wait\" as soon as it is over",
+        text: "Returns the state of a command. With \"wait\", waits for the command to finish",
         query: &[WAIT],
         body: "",
         answers: "200 Command",
@@ -86,7 +92,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "DELETE /v1/devices/{device}/commands/{id}",
         id: "cancelCommand",
-        text: "An operator takes it back",
+        text: "Cancels a waiting command. Operators only",
         query: &[],
         body: "",
         answers: "200 Command",
@@ -95,7 +101,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "POST /v1/devices/{device}/commands/{id}/result",
         id: "answerCommand",
-        text: "The device says how it went; nothing at all is \"done\"",
+        text: "Reports the result of a command. An empty body means \"done\"",
         query: &[],
         body: "Result",
         answers: "200 Answered",
@@ -104,7 +110,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /v1/devices/{device}/config",
         id: "takeConfig",
-        text: "The device's configuration, as it was set; with \"If-None-Match\" and \"wait\" as soon as there is another one",
+        text: "Returns the device's configuration. With \"If-None-Match\" and \"wait\", waits for a different one",
         query: &[WAIT],
         body: "",
         answers: "200 */*, 304",
@@ -113,7 +119,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "PUT /v1/devices/{device}/config",
         id: "setConfig",
-        text: "An operator sets it; with \"If-Match\" only if it is still the one that was seen",
+        text: "Sets the device's configuration, conditionally with \"If-Match\". Operators only",
         query: &[],
         body: "*/*",
         answers: "200 ConfigSet, 201 ConfigSet",
@@ -122,7 +128,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "DELETE /v1/devices/{device}/config",
         id: "removeConfig",
-        text: "An operator removes it; with \"If-Match\" only if it is still the one that was seen",
+        text: "Removes the device's configuration, conditionally with \"If-Match\". Operators only",
         query: &[],
         body: "",
         answers: "204",
@@ -131,8 +137,8 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /v1/devices",
         id: "devices",
-        text: "Who was heard, who is in the devices file, who has an MQTT session",
-        query: &[("name", "a part of their names")],
+        text: "Lists devices that have sent events, are in the devices file, or have an MQTT session",
+        query: &[("name", "Lists only devices whose name contains this text")],
         body: "",
         answers: "200 Devices",
         refusals: "400 401 403 429 503",
@@ -140,7 +146,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /v1/status",
         id: "status",
-        text: "How the gateway is: what waits, and why",
+        text: "Returns the gateway's status, including each lane's backlog and link state",
         query: &[],
         body: "",
         answers: "200 Status",
@@ -149,7 +155,8 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /v1/status/history",
         id: "history",
-        text: "Its lanes over the last day. A point is: seconds ago, last sequence accepted, last one confirmed, bytes that wait, 1 while the link is up",
+        text: "Returns each lane's history for the last day. A point is: age in seconds, last accepted and last \
+             confirmed sequence number, backlog in bytes, 1 if the link was up",
         query: &[],
         body: "",
         answers: "200 History",
@@ -158,7 +165,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /metrics",
         id: "metrics",
-        text: "Metrics for Prometheus",
+        text: "Returns metrics for Prometheus",
         query: &[],
         body: "",
         answers: "200 application/openmetrics-text",
@@ -167,7 +174,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /healthz",
         id: "alive",
-        text: "Whether the process answers",
+        text: "Liveness check, which succeeds whenever the process responds",
         query: &[],
         body: "",
         answers: "200 Alive",
@@ -176,7 +183,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /readyz",
         id: "ready",
-        text: "Whether events are taken",
+        text: "Readiness check, which succeeds while the gateway accepts events",
         query: &[],
         body: "",
         answers: "200 Ready",
@@ -185,7 +192,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         of: "GET /openapi.json",
         id: "openapi",
-        text: "This document",
+        text: "Returns this OpenAPI document",
         query: &[],
         body: "",
         answers: "200 application/json",
@@ -226,8 +233,9 @@ const SCHEMAS: &Schemas = &[
     ("Holder", "name: string, disk_bytes: integer"),
     (
         "Link",
-        "state: off|connecting|resuming|up|down|held, since_ms: integer, last_error: string?, last_error_ms: integer?, held*, \
-         cluster*: string, in_flight, wire_bytes, wire_bytes_today*, wire_bytes_month*: integer, twin*: string, warning: string?",
+        "state: off|connecting|resuming|up|down|held, since_ms: integer, last_error: string?, last_error_ms: integer?, \
+         paused_by*, ~held*, duplicate_identity*, ~twin*, \
+         cluster*: string, in_flight, wire_bytes, wire_bytes_today*, wire_bytes_month*: integer, warning: string?",
     ),
     (
         "Wear",
@@ -249,7 +257,7 @@ const SCHEMAS: &Schemas = &[
     ("Ready", "ready: boolean, warnings*: [string]"),
 ];
 
-/// The CloudEvents specification's own rules for its JSON format (1.0, §2 and §3); what else an event has are extension attributes.
+/// Returns the schema of the CloudEvents JSON format (1.0, §2 and §3). Additional properties are extension attributes.
 fn cloud_event() -> Value {
     let text = json!({ "type": "string", "minLength": 1 });
     json!({
@@ -320,7 +328,7 @@ fn document() -> Value {
         "password": { "type": "http", "scheme": "basic" },
         "certificate": { "type": "mutualTLS" },
     });
-    let (title, refused) = ("Tidegate, the gateway's interface for devices", "Refused, with the reason");
+    let (title, refused) = ("Tidegate gateway API", "The request was rejected. The problem document gives the reason");
     openapi::document(title, &paths, &schemas, &security, refused)
 }
 

@@ -1,4 +1,4 @@
-//! Answers: a refusal as an RFC 9457 problem document, everything else as JSON or text.
+//! Builds HTTP responses: RFC 9457 problem documents for rejections, and JSON or text for everything else.
 
 use bytes::Bytes;
 use http_body_util::{Either, Full, combinators::UnsyncBoxBody};
@@ -11,13 +11,12 @@ use crate::ingest::refusal::{Kind, Place, Refusal};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An answer's body: one piece without a box on the hot path, anything elsewhere.
+/// A response body: a single unboxed buffer on the hot path, or a boxed stream elsewhere.
 pub type AnswerBody = Either<Full<Bytes>, UnsyncBoxBody<Bytes, BoxError>>;
 
-/// An answer.
 pub type Answer = Response<AnswerBody>;
 
-/// What every problem's `type` begins with; the table in `ingest::refusal` has the rest.
+/// Prefix of every problem document's `type`. The rejection's slug follows it.
 const TYPE_PREFIX: &str = "urn:tidegate:problem:";
 
 #[derive(Serialize)]
@@ -26,15 +25,15 @@ struct Document<'a> {
     title: &'a str,
     status: u16,
     detail: &'a str,
-    /// Event of a JSON array, from 0.
+    /// Zero-based index of the rejected event in a JSON array.
     #[serde(skip_serializing_if = "Option::is_none")]
     index: Option<usize>,
-    /// Line of an NDJSON body, from 1.
+    /// One-based line number of the rejected event in an NDJSON body.
     #[serde(skip_serializing_if = "Option::is_none")]
     line: Option<usize>,
 }
 
-/// `refusal` as a problem document.
+/// Renders a rejection as a problem document, with the status and headers of its kind.
 pub fn answer(refusal: &Refusal) -> Response<Full<Bytes>> {
     let facts = refusal.kind.facts();
     let document = Document {
@@ -59,21 +58,20 @@ pub fn answer(refusal: &Refusal) -> Response<Full<Bytes>> {
     response
 }
 
-/// What a sender without a right credential is told to show (RFC 9110 §11.6.1, RFC 6750 §3, RFC 7617 §2.1).
+/// Value of the `WWW-Authenticate` header in 401 responses (RFC 9110 §11.6.1, RFC 6750 §3, RFC 7617 §2.1).
 const CHALLENGE: &str = "Bearer realm=\"tidegate\", Basic realm=\"tidegate\", charset=\"UTF-8\"";
 
-/// What POST takes, for a sender that got it wrong (W3C LDP's Accept-Post).
+/// Value of the `Accept-Post` header (W3C LDP) in responses that reject a content type.
 const ACCEPT_POST: &str =
     "application/json, application/x-ndjson, application/cloudevents+json, application/cloudevents-batch+json";
 
-/// 405, with what the path does take.
+/// Returns a 405 response whose `Allow` header lists the `allowed` methods.
 pub fn method_not_allowed(allowed: &'static str) -> Response<Full<Bytes>> {
-    let mut response = answer(&Refusal::new(Kind::MethodNotAllowed, format!("this path takes {allowed}")));
+    let mut response = answer(&Refusal::new(Kind::MethodNotAllowed, format!("this path supports only {allowed}")));
     set(&mut response, ALLOW, allowed);
     response
 }
 
-/// An answer that is one piece.
 pub fn whole(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
@@ -81,9 +79,9 @@ pub fn whole(status: StatusCode, content_type: &'static str, body: impl Into<Byt
     response
 }
 
-/// JSON of one of our own structures.
+/// Serializes one of Tidegate's own types, for which serialization cannot fail.
 pub fn to_json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("our own structures have string keys and no failing Serialize")
+    serde_json::to_vec(value).expect("response types have string keys and an infallible Serialize")
 }
 
 fn set<B>(response: &mut Response<B>, name: HeaderName, value: &'static str) {
@@ -104,7 +102,7 @@ mod tests {
         let body = response.into_body().collect().await.unwrap().to_bytes();
         assert_eq!(
             body,
-            r#"{"type":"urn:tidegate:problem:busy","title":"Too many events wait for the disk","status":429,"detail":"line 2: wait","line":2}"#
+            r#"{"type":"urn:tidegate:problem:busy","title":"Too many events are waiting for the disk","status":429,"detail":"line 2: wait","line":2}"#
         );
     }
 }

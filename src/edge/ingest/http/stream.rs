@@ -1,5 +1,5 @@
-//! A connection's bytes, with what hyper lacks: a bound on writing to a peer that does not read, and a close
-//! that lets the peer read its refusal.
+//! Adds two things that hyper lacks to a stream: a write timeout, and a lingering close that lets the peer read a
+//! rejection.
 
 use std::io;
 use std::pin::Pin;
@@ -11,21 +11,24 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Longest time without a byte taken by a peer that has an answer coming. Answers are small: only a peer that
-/// never reads, or is gone, gets here.
+/// Maximum time that a write may make no progress. Responses are small, so only a peer that never reads or has vanished
+/// hits it.
 const WRITE_STALL_MAX: Duration = Duration::from_secs(30);
 
-/// When a request is refused before its body was read, closing at once makes the kernel send a reset, and the
-/// sender, still writing, may never see why. So the rest is read and thrown away for this long …
+/// Maximum time to read and discard the rest of a rejected request's body before closing.
+///
+/// Closing immediately makes the kernel send a TCP reset, and a sender that is still writing may never see the
+/// response.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
-/// … or until this much came: enough for a sender of 100 MB that looks at the answer only afterwards.
+/// Maximum number of bytes to discard while lingering. Enough for a client that sends 100 MB before it reads the
+/// response.
 const LINGER_BYTES_MAX: usize = 256 << 20;
 
-/// A byte stream, plain or TLS.
+/// Wraps a plain or TLS stream with a write timeout and a lingering close.
 pub struct Guarded<S> {
     stream: S,
-    /// Set by whoever refuses a request and leaves a part of its body unread.
+    /// Set by the request handler when it leaves part of a body unread.
     unread: Arc<AtomicBool>,
     stall: Option<Pin<Box<Sleep>>>,
     linger: Option<Linger>,
@@ -41,7 +44,7 @@ impl<S> Guarded<S> {
         Self { stream, unread, stall: None, linger: None }
     }
 
-    /// Passes a write's result on; one that is pending for too long becomes an error.
+    /// Returns `result`, or a timeout error if the write has been pending for [`WRITE_STALL_MAX`].
     fn bounded<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if result.is_ready() {
             self.stall = None;
@@ -49,7 +52,7 @@ impl<S> Guarded<S> {
         }
         let stall = self.stall.get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + WRITE_STALL_MAX)));
         ready!(stall.as_mut().poll(cx));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer does not read its answers")))
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer is not reading its responses")))
     }
 }
 
@@ -102,7 +105,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
                 return Poll::Ready(Ok(()));
             }
             let mut buf = ReadBuf::new(&mut scratch);
-            // tokio's own budget makes this pending now and then, however much the peer sends.
+            // Tokio's cooperative budget makes this read yield regularly, however fast the peer sends.
             let read = ready!(Pin::new(&mut this.stream).poll_read(cx, &mut buf));
             let n = buf.filled().len();
             linger.bytes_left = linger.bytes_left.saturating_sub(n);

@@ -1,5 +1,7 @@
-//! Turns for large and compressed bodies: a few bytes can keep a core busy for a while. Those of one sender wait for each other, and
-//! nobody else waits for more than a few of them.
+//! Limits how many large or compressed bodies are decoded concurrently, since a few bytes can keep a core busy for a
+//! while.
+//!
+//! A sender's bodies queue behind each other, so other senders wait for only a few of them.
 
 use std::sync::Arc;
 
@@ -7,16 +9,16 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 use tidegate_common::sys::senders::Senders;
 
-/// Who has how many.
+/// A global semaphore for decoding, plus one per sender for fairness.
 #[derive(Debug)]
 pub struct Turns {
     most: usize,
     free: Arc<Semaphore>,
-    /// Of those who have one or wait for it.
+    /// One semaphore for each sender that holds or awaits a permit.
     own: Senders<Semaphore>,
 }
 
-/// A turn, over when dropped.
+/// Permission to decode one body, released when dropped.
 #[derive(Debug)]
 pub struct Turn {
     _free: OwnedSemaphorePermit,
@@ -24,14 +26,12 @@ pub struct Turn {
 }
 
 impl Turns {
-    /// So many at once.
     pub fn new(most: usize) -> Self {
         Self { most, free: Arc::new(Semaphore::new(most)), own: Senders::default() }
     }
 
-    /// Waits for a turn of `sender`.
     pub async fn take(&self, sender: &str) -> Result<Turn, AcquireError> {
-        // First its own: whoever sends without end has no more than these in the queue of all.
+        // Take the sender's permit first, so that a flooding sender has only that many entries in the global queue.
         let own = self.own.of(sender, || Semaphore::new(self.most)).acquire_owned().await?;
         Ok(Turn { _free: self.free.clone().acquire_owned().await?, _own: own })
     }
@@ -63,7 +63,7 @@ mod tests {
         };
         tokio::join!(works("bad"), works("bad"), works("bad"), works("good"), ends);
         assert_eq!(*order.lock().unwrap(), ["good", "bad", "bad", "bad"]);
-        // Nothing is kept of those who have come and gone.
+        // No state accumulates for clients that have left.
         for n in 0..10_000 {
             turns.take(&n.to_string()).await.unwrap();
         }

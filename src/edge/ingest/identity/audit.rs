@@ -1,5 +1,6 @@
-//! The log of refusals, `node.data_dir/audit/refusals.ndjson`: who was refused what and why. Bounded in size and rate;
-//! whoever refuses never waits for it. No secret is ever in it.
+//! Writes the audit log of denied access, `node.data_dir/audit/refusals.ndjson`: who was denied what, and why.
+//!
+//! The log is bounded in size and rate, never blocks its callers, and never contains secrets.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -19,36 +20,36 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
 
-/// Lines that wait to be written; a disk that hangs loses more, counted.
+/// Capacity of the write queue, in lines. If the disk stalls, further lines are dropped and counted.
 const QUEUE_MAX: usize = 1024;
 
-/// Lines written at once.
+/// Maximum number of lines in one write.
 const BATCH_MAX: usize = 256;
 
-/// How often windows that are over are looked for.
+/// Interval at which expired sampling windows are summarized in the log.
 const FLUSH_EVERY: Duration = Duration::from_secs(5);
 
-/// Longest text of somebody else's in a line, in bytes.
+/// Maximum length of client-supplied text in a log line, in bytes.
 const TEXT_BYTES_MAX: usize = 256;
 
-/// How much of a name that belongs to no device is written: it may be a secret in the wrong field.
+/// Number of characters logged of an unknown user name, which may be a secret sent in the wrong field.
 const UNKNOWN_NAME_CHARS_MAX: usize = 12;
 
 const NAME: &str = "refusals.ndjson";
 const OLD_NAME: &str = "refusals.1.ndjson";
 
-/// One refusal.
+/// One denied request or login, to be written to the audit log.
 #[derive(Debug, Default)]
 pub struct Entry<'a> {
-    /// The reason's stable word.
+    /// Stable identifier of the denial reason.
     pub reason: &'static str,
-    /// Where it came from.
+    /// The client's IP address.
     pub source: Option<IpAddr>,
-    /// The device, where it is known.
+    /// The device's name, if it is a known device.
     pub device: Option<&'a str>,
-    /// The name that was given, where it belongs to no device.
+    /// The user name that was sent, if it belongs to no device.
     pub unknown: Option<&'a str>,
-    /// What was refused: a topic, a subject, a sentence of ours.
+    /// The denied topic or subject, or an explanatory message.
     pub what: Option<&'a str>,
 }
 
@@ -64,12 +65,12 @@ struct Line<'a> {
     unknown: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     what: Option<&'a str>,
-    /// Like ones that were not written, in the ten seconds before.
+    /// Number of similar entries that were suppressed in the preceding ten seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     left_out: Option<u64>,
 }
 
-/// The log's entrance. Cheap to clone.
+/// Handle for writing to the audit log. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Audit(Arc<Inner>);
 
@@ -83,7 +84,7 @@ struct Inner {
 }
 
 impl Audit {
-    /// A log that nobody keeps.
+    /// Returns an audit log that discards all entries.
     pub fn none() -> Self {
         Self::new(None, Clock::system(), Counter::default())
     }
@@ -93,8 +94,10 @@ impl Audit {
         Self(Arc::new(Inner { limiter, lines, clock, started: Instant::now(), lost }))
     }
 
-    /// Starts writing to `dir`, which may be missing; at most `bytes_max` are kept. `lost` counts lines that were not
-    /// written because the disk was too slow or refused.
+    /// Starts the task that writes the log to `dir`, creating the directory if needed and keeping at most `bytes_max`
+    /// bytes.
+    ///
+    /// `lost` counts the lines dropped because the disk was too slow or failed.
     pub fn start(tasks: &Tasks, dir: PathBuf, bytes_max: u64, clock: Clock, lost: Counter) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         let audit = Self::new(Some(sender), clock, lost.clone());
@@ -103,7 +106,7 @@ impl Audit {
         audit
     }
 
-    /// Notes a refusal. Never waits.
+    /// Records a denial without blocking.
     pub fn note(&self, entry: &Entry<'_>) {
         let Some(lines) = &self.0.lines else { return };
         let (source, device) = (entry.source.map(throttle::source), entry.device.map(Arc::from));
@@ -117,7 +120,7 @@ impl Audit {
         }
     }
 
-    /// Writes down what windows that are over have left out.
+    /// Logs the number of suppressed entries for each expired sampling window.
     fn flush(&self, now: Duration) {
         let Some(lines) = &self.0.lines else { return };
         let over = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).over(now);
@@ -149,7 +152,7 @@ impl Audit {
     }
 }
 
-/// The beginning of a text, at a character's end.
+/// Truncates `text` to [`TEXT_BYTES_MAX`] at a character boundary.
 fn cut(text: &str) -> &str {
     let mut end = text.len().min(TEXT_BYTES_MAX);
     while !text.is_char_boundary(end) {
@@ -198,7 +201,7 @@ async fn write_all(
             if let Err(reason) = written {
                 audit.0.lost.inc_by(count);
                 if !std::mem::replace(&mut log.trouble, true) {
-                    tracing::warn!(dir = %log.dir.display(), %reason, "the log of refusals cannot be written");
+                    tracing::warn!(dir = %log.dir.display(), %reason, "cannot write the audit log of denied access");
                 }
             } else {
                 log.trouble = false;
@@ -210,18 +213,19 @@ async fn write_all(
     }
 }
 
-/// The files.
+/// The current audit log file and its rotation.
 #[derive(Debug)]
 struct Log {
     dir: PathBuf,
     bytes_max: u64,
     file: Option<(File, u64)>,
-    /// The last write failed, and that was said.
+    /// Set after a write failure has been logged, to avoid repeating the warning.
     trouble: bool,
 }
 
 impl Log {
-    /// Appends; with the file at half of what is allowed, it becomes the old one. Not synced: a refusal is no promise.
+    /// Appends `lines`, rotating the file when it reaches half of `bytes_max`. Does not sync, because the audit log has
+    /// no durability guarantee.
     fn write(&mut self, lines: &[Vec<u8>]) -> io::Result<()> {
         for line in lines {
             let (_, size) = self.open()?;
@@ -245,14 +249,14 @@ impl Log {
             let path = self.dir.join(NAME);
             let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
             let mut size = file.metadata()?.len();
-            // A line that a crash cut short is ended, so that it takes no other with it.
+            // Terminate a line that a crash may have truncated, so that it does not corrupt the next one.
             if size > 0 {
                 file.write_all(b"\n")?;
                 size += 1;
             }
             self.file = Some((file, size));
         }
-        self.file.as_mut().ok_or_else(|| io::Error::other("the log of refusals is not open"))
+        self.file.as_mut().ok_or_else(|| io::Error::other("the audit log is not open"))
     }
 }
 

@@ -1,5 +1,7 @@
-//! What an identity may do today, by its name alone: for messages that it left behind and that take effect later, perhaps after
-//! a restart, when no credential of it is at hand.
+//! Checks an identity's current permissions by name alone, without its credentials.
+//!
+//! This is needed for messages that take effect later, possibly after a restart: wills, retained messages and queued
+//! commands.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,8 +17,10 @@ use tidegate_mqtt::broker::{Authority, Withheld};
 use tidegate_mqtt::rules::Rights;
 
 impl Gate {
-    /// Cancels commands that wait for devices when whoever sent them is no operator any more, now and until `tasks` stops. To be called
-    /// before devices can take any.
+    /// Cancels waiting commands whose sender is no longer an operator, now and after every identity change until
+    /// `tasks` stops.
+    ///
+    /// Must be called before devices can fetch commands.
     pub fn withdraw_commands(&self, tasks: &Tasks, commands: &Commands) {
         let mut changes = self.0.changes.subscribe();
         commands.withdraw(|sender| self.may_command(sender));
@@ -29,11 +33,11 @@ impl Gate {
         });
     }
 
-    /// Whether commands of `sender` may still be given to devices.
+    /// Returns `true` if commands from `sender` may still be delivered.
     fn may_command(&self, sender: &str) -> bool {
         let state = self.state();
         match state.today(sender) {
-            // To cancel them cannot be undone. Devices have to wait as well until the file is good.
+            // Canceling is irreversible, so keep the commands. Devices cannot log in either until the file is readable.
             _ if state.lacks_devices() => true,
             Today::ShutOut => false,
             Today::Rights(_, is_operator) => is_operator,
@@ -41,13 +45,13 @@ impl Gate {
         }
     }
 
-    /// Writes down that a message was not published for its sender.
+    /// Counts and logs a will that was not published because its owner lost the permission.
     pub fn withheld(&self, withheld: &Withheld) {
         let Withheld { owner, client_id, topic } = withheld;
         self.count_refusal(WILL);
         let device = Some(&**owner).filter(|name| !name.is_empty());
         self.0.audit.note(&Entry { reason: WILL, device, what: Some(topic), ..Entry::default() });
-        tracing::warn!(%owner, %client_id, %topic, "did not publish the will of a client: its identity may not publish there now");
+        tracing::warn!(%owner, %client_id, %topic, "did not publish a client's will because its identity may no longer publish to the topic");
     }
 }
 
@@ -56,15 +60,15 @@ impl Authority for Gate {
         let state = self.state();
         match state.today(owner) {
             Today::ShutOut => false,
-            // Its token is not here to be asked. It may have allowed more than the configuration does; but nobody is an operator
-            // by a token that is gone.
+            // The JWT is not available, so apply the configured defaults, although the token may have allowed more. An
+            // absent token never grants the operator role.
             Today::ByToken => may_publish(owner, &state.terms.defaults.open, false, (&self.0.topics, topic)),
             Today::Rights(rights, is_operator) => may_publish(owner, &rights, is_operator, (&self.0.topics, topic)),
         }
     }
 
     fn stands_by(&self, owner: &str, topic: &str) -> bool {
-        // A token lasts for an hour or so, and what its bearer published with it is meant to last longer.
+        // A JWT typically expires after an hour, but messages published with it are meant to outlive it.
         matches!(self.state().today(owner), Today::ByToken) || self.may_publish(owner, topic)
     }
 
@@ -77,28 +81,28 @@ impl Authority for Gate {
     }
 }
 
-/// What is known of an identity without its credential.
+/// An identity's current permissions, as far as they can be determined without credentials.
 enum Today {
-    /// It would not be let in.
+    /// The identity would be denied at login.
     ShutOut,
-    /// It may do this; `true`: as an operator.
+    /// The identity has these permissions. The flag is `true` for an operator.
     Rights(Arc<Rights>, bool),
-    /// It may do what its JSON web token says.
+    /// The permissions depend on the identity's JWT.
     ByToken,
 }
 
 impl State {
-    /// An empty name is anonymous.
+    /// Looks up the current permissions of `owner`. An empty name means an anonymous client.
     fn today(&self, owner: &str) -> Today {
         let (defaults, open) = (&self.terms.defaults, self.terms.open);
         let (listed, everybody_operates) = (self.directory.named(owner), self.terms.everybody_operates());
         let is_shut_out = match listed {
             _ if owner.is_empty() => !open,
             Some(listed) => listed.device.disabled,
-            // Nobody knows whom a file names that could not be read since the start.
+            // If the devices file has been unreadable since startup, it might disable this name.
             None => self.lacks_devices() || self.directory.has_removed(owner),
         };
-        // An operator without a name has the local token.
+        // An anonymous owner can only have acted as an operator by using the local token.
         let is_operator =
             everybody_operates || owner.is_empty() || listed.is_some_and(|listed| listed.device.role == Role::Operator);
         match listed {
@@ -148,7 +152,7 @@ mod tests {
             assert_eq!(may, [own, command, command], "{owner:?}");
             assert_eq!((gate.stands_by(owner, COMMAND), gate.is_shut_out(owner)), (command, is_shut_out), "{owner:?}");
         }
-        // Whoever is not listed may have a token that makes him an operator; but only while he shows it.
+        // An unlisted client may be an operator through its token, but only while it presents the token.
         config.jwt_key_file = Some(key);
         write("").unwrap();
         gate.set(&config).unwrap();
@@ -158,7 +162,7 @@ mod tests {
         config.mode = Some(IdentityMode::Open);
         gate.set(&config).unwrap();
         assert!(gate.may_publish("", COMMAND) && gate.may_publish("press", COMMAND) && !gate.may_publish("out", "x"));
-        // Where no mode is set, only the local token makes an operator.
+        // If no mode is set, only the local token grants operator rights.
         config.mode = None;
         gate.set(&config).unwrap();
         assert!(gate.may_command("") && gate.may_publish("press", "x") && !gate.may_publish("press", COMMAND));

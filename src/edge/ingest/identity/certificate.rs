@@ -1,4 +1,4 @@
-//! The device's name in a client certificate, which TLS has verified against `tls.client_ca_file` before.
+//! Extracts the device name from a client certificate that TLS has already verified against `tls.client_ca_file`.
 
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -7,22 +7,21 @@ use tidegate_common::sys::clock::EARLIEST_S;
 use tidegate_config::edge::CertificateName;
 use tidegate_mqtt::rules::is_name;
 
-/// Why a certificate names no device.
+/// The reason why no device name can be taken from a client certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Nameless {
-    /// It cannot be read.
-    #[error("the certificate cannot be read")]
+    #[error("the client certificate cannot be parsed")]
     Damaged,
-    /// It is over.
     #[error("the certificate has expired; renew it, or check the clocks")]
     Expired,
-    /// It lacks what names the device.
     #[error("the certificate has no {0} that names the device (identity.certificate_name)")]
     Lacks(&'static str),
 }
 
-/// The name in the certificate `der` (DER). A resumed TLS session is not verified again, so its end is checked here; not its beginning, for
-/// this machine's clock may be behind, and an authority that is trusted has signed it.
+/// Returns the device name in the DER-encoded certificate `der`.
+///
+/// Expiry is checked here because resumed TLS sessions are not verified again. The start of validity is not checked,
+/// because a trusted CA signed the certificate and the gateway's clock may be behind.
 pub fn name(der: &[u8], which: CertificateName, now_ms: i64) -> Result<String, Nameless> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(|_| Nameless::Damaged)?;
     if (now_ms / 1000).max(EARLIEST_S as i64) > certificate.validity().not_after.timestamp() {
@@ -30,14 +29,14 @@ pub fn name(der: &[u8], which: CertificateName, now_ms: i64) -> Result<String, N
     }
     let (found, lacks) = match which {
         CertificateName::CommonName => (common_name(&certificate), "common name"),
-        // Host names do not tell capitals from small letters (RFC 4343).
+        // Host names are case-insensitive (RFC 4343).
         CertificateName::Dns => (alternative(&certificate, dns).map(|name| name.to_ascii_lowercase()), "DNS name"),
         CertificateName::Uri => (alternative(&certificate, uri), "URI"),
     };
     found.filter(|name| is_name(name)).ok_or(Nameless::Lacks(lacks))
 }
 
-/// The common name, if there is exactly one: with two, which one the authority has checked is anybody's guess.
+/// Returns the common name if there is exactly one. With several, it is unclear which one the CA has validated.
 fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
     let mut names = certificate.subject().iter_common_name();
     let name = names.next()?.as_str().ok()?.to_owned();

@@ -1,7 +1,8 @@
-//! The file of devices: who there is, the hashes of what they show, what they may do. Strict: one mistake and the
-//! whole file is refused, with its line.
+//! Parses the devices file, which lists devices with their credential hashes and permissions.
+//!
+//! Parsing is strict: a single error rejects the whole file, and the message names the line.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
@@ -10,98 +11,95 @@ use toml::Spanned;
 
 use super::quota::Rates;
 use super::verify;
+use tidegate_config::renamed::{both_names_error, old_name_warning};
 use tidegate_config::units::{format_size, parse_size};
 use tidegate_mqtt::rules::{Patterns, is_name};
 
-/// Largest file: 100,000 devices with everything set have some 30 MB.
+/// Maximum size of the devices file in bytes. 100,000 fully configured devices need about 30 MB.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Most devices: each costs about a kilobyte of memory.
+/// Maximum number of devices in the file. Each needs about a kilobyte of memory.
 pub const DEVICES_MAX: usize = 200_000;
 
-/// Most tokens of one device: rotation needs two.
+/// Maximum number of tokens per device. Token rotation needs two.
 const TOKENS_MAX: usize = 8;
 
-/// Most patterns of one list, and the longest of them in bytes.
+/// Maximum number of patterns in one `publish`, `subscribe` or `speaks_for` list.
 const PATTERNS_MAX: usize = 64;
 const PATTERN_BYTES_MAX: usize = 1024;
 
-/// Most mistakes shown of one file.
+/// Maximum number of errors reported for one file.
 const SHOWN_MAX: usize = 20;
 
-/// What a device is for.
+/// The role of an identity, which decides whether it has operator access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// It sends events and takes commands.
+    /// May send events and receive commands.
     #[default]
     Device,
-    /// It may also send commands to devices and read this gateway's status.
+    /// May also send commands to devices and read the gateway's status.
     Operator,
 }
 
-/// One device as the file has it, checked.
+/// A validated entry of the devices file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
-    /// Its name; unique.
+    /// The device's name, unique within the file.
     pub name: String,
-    /// SHA-256 of its tokens; each unique in the file.
+    /// SHA-256 hashes of the device's tokens, each unique within the file.
     pub tokens: Vec<[u8; 32]>,
-    /// PHC string of its password.
+    /// Password hash in PHC string format.
     pub password: Option<String>,
-    /// Name in its certificate; unique. `None`: `name`.
+    /// The name in the device's certificate, unique within the file. Defaults to `name`.
     pub certificate: Option<String>,
-    /// Topics it may publish to. `None`: `identity.publish`.
+    /// Topic filters that the device may publish to. Defaults to `identity.publish`.
     pub publish: Option<Patterns>,
-    /// Topics it may subscribe to. `None`: `identity.subscribe`.
+    /// Topic filters that the device may subscribe to. Defaults to `identity.subscribe`.
     pub subscribe: Option<Patterns>,
-    /// Subjects besides its own name.
+    /// Patterns of event subjects that the device may use in addition to its own name.
     pub speaks_for: Vec<String>,
-    /// What it is for.
     pub role: Role,
-    /// Most events a second. `None`: `identity.max_events`.
-    pub max_events: Option<u64>,
-    /// Most bytes a second. `None`: `identity.max_bytes`.
-    pub max_bytes: Option<u64>,
-    /// It is not let in.
+    /// Quota in events per second. Defaults to `identity.max_events_per_second`.
+    pub max_events_per_second: Option<u64>,
+    /// Quota in bytes per second. Defaults to `identity.max_bytes_per_second`.
+    pub max_bytes_per_second: Option<u64>,
+    /// A disabled device is denied even with valid credentials.
     pub disabled: bool,
 }
 
 impl Device {
-    /// The name that its certificate must have.
+    /// Returns the name that the device's certificate must contain.
     pub fn certificate_name(&self) -> &str {
         self.certificate.as_deref().unwrap_or(&self.name)
     }
 
-    /// Its quota, with `default` where it says nothing.
+    /// Returns the device's quota, using `default` for limits that it does not set.
     pub fn rates(&self, default: Rates) -> Rates {
-        Rates { events: self.max_events.unwrap_or(default.events), bytes: self.max_bytes.unwrap_or(default.bytes) }
+        Rates {
+            events: self.max_events_per_second.unwrap_or(default.events),
+            bytes: self.max_bytes_per_second.unwrap_or(default.bytes),
+        }
     }
 }
 
-/// Why a file of devices is refused.
+/// An error from loading the devices file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DevicesError {
-    /// It is not there, or not readable.
-    #[error("devices file {}: cannot be read: {reason}; make one with: tidegate devices add NAME --file {}", path.display(), path.display())]
+    #[error("devices file {}: cannot be read: {reason}; create one with: tidegate devices add NAME --file {}", path.display(), path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// The system's words.
         reason: String,
     },
-    /// It is too large, or no text.
+    /// The file is too large, is not UTF-8, or is unexpectedly empty.
     #[error("devices file {}: {reason}", path.display())]
     Text {
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         reason: String,
     },
-    /// Something in it is wrong. One line for each mistake, which begins with file and line.
+    /// The file has invalid content. Each problem starts with the file name and line.
     #[error("{}", problems.join("\n"))]
     Wrong {
-        /// The mistakes.
         problems: Vec<String>,
     },
 }
@@ -127,13 +125,17 @@ struct Entry {
     speaks_for: Vec<String>,
     #[serde(default)]
     role: Role,
+    max_events_per_second: Option<u64>,
+    max_bytes_per_second: Option<Size>,
+    /// Old name of `max_events_per_second`, accepted with a warning.
     max_events: Option<u64>,
+    /// Old name of `max_bytes_per_second`, accepted with a warning.
     max_bytes: Option<Size>,
     #[serde(default)]
     disabled: bool,
 }
 
-/// `"64KiB"`, or a plain number of bytes.
+/// A size such as `"64KiB"`, or a plain number of bytes.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Size {
@@ -141,12 +143,12 @@ enum Size {
     Text(String),
 }
 
-/// Reads the file at `path`. Blocks.
-pub fn load(path: &Path) -> Result<Vec<Device>, DevicesError> {
-    parse(&path.display().to_string(), &text_of(path)?)
+/// Reads and validates the devices file at `path`, with blocking I/O. Returns the devices and any warnings.
+pub fn load(path: &Path) -> Result<(Vec<Device>, Vec<String>), DevicesError> {
+    parse_with_warnings(&path.display().to_string(), &text_of(path)?)
 }
 
-/// The text of the file at `path`. Blocks.
+/// Reads the devices file at `path` as text, with blocking I/O.
 pub(super) fn text_of(path: &Path) -> Result<String, DevicesError> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)
@@ -155,31 +157,39 @@ pub(super) fn text_of(path: &Path) -> Result<String, DevicesError> {
     let wrong = |reason: String| DevicesError::Text { path: path.to_owned(), reason };
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(wrong(format!(
-            "has more than {}; split the site over several gateways",
+            "is larger than {}; split the site over several gateways",
             format_size(FILE_BYTES_MAX)
         )));
     }
     String::from_utf8(bytes).map_err(|_| wrong("is not UTF-8; save it as UTF-8 text".to_owned()))
 }
 
-/// Reads `text`, which was found under `file`.
+/// Parses and validates the `text` of a devices file. `file` is the name used in error messages.
 pub fn parse(file: &str, text: &str) -> Result<Vec<Device>, DevicesError> {
+    parse_with_warnings(file, text).map(|(devices, _)| devices)
+}
+
+/// Like [`parse`], but also returns one warning for each old key name that the file uses.
+pub(super) fn parse_with_warnings(file: &str, text: &str) -> Result<(Vec<Device>, Vec<String>), DevicesError> {
     let lines = Lines { file, text };
     let read: File = toml::from_str(text).map_err(|e| {
         let at = e.span().map_or(0, |span| span.start);
-        // The parser's own excerpt is left out: the line may hold a secret.
+        // Omit the parser's source excerpt, because the line may contain a secret.
         DevicesError::Wrong { problems: vec![format!("{}: {}", lines.place(at), words(e.message()))] }
     })?;
-    let mut check = Check { lines, problems: Vec::new(), seen: HashMap::new() };
+    let mut check = Check { lines, problems: Vec::new(), warnings: BTreeMap::new(), seen: HashMap::new() };
     if read.device.len() > DEVICES_MAX {
-        check.problems.push(format!("{file}: {} devices; at most {DEVICES_MAX} are taken", read.device.len()));
+        check.problems.push(format!("{file}: {} devices, the limit is {DEVICES_MAX}", read.device.len()));
         return Err(DevicesError::Wrong { problems: check.problems });
     }
     let devices: Vec<Device> = read.device.into_iter().filter_map(|entry| check.device(entry)).collect();
-    if check.problems.is_empty() { Ok(devices) } else { Err(DevicesError::Wrong { problems: check.problems }) }
+    if !check.problems.is_empty() {
+        return Err(DevicesError::Wrong { problems: check.problems });
+    }
+    Ok((devices, check.warnings.into_values().collect()))
 }
 
-/// The parser's words on one line, and the way out where it names none.
+/// Shortens a TOML parser message to one line, and adds a hint for an unknown top-level key.
 fn words(message: &str) -> String {
     let line = message.lines().next().unwrap_or_default();
     match line.strip_prefix("unknown field ") {
@@ -203,7 +213,7 @@ impl Lines<'_> {
     }
 }
 
-/// What must be unique.
+/// A value that must be unique within the devices file.
 #[derive(PartialEq, Eq, Hash)]
 enum Key {
     Name(String),
@@ -214,7 +224,9 @@ enum Key {
 struct Check<'a> {
     lines: Lines<'a>,
     problems: Vec<String>,
-    /// Where each was first, by offset.
+    /// The warning about the first use of each old key name.
+    warnings: BTreeMap<&'static str, String>,
+    /// Byte offset of the entry in which each unique value was seen.
     seen: HashMap<Key, usize>,
 }
 
@@ -227,10 +239,27 @@ impl Check<'_> {
         }
     }
 
+    /// Returns the value of a renamed key, given the name and value of its old and its new spelling.
+    fn renamed<T>(
+        &mut self,
+        at: usize,
+        name: &str,
+        (old, old_value): (&'static str, Option<T>),
+        (new, new_value): (&str, Option<T>),
+    ) -> Option<T> {
+        if old_value.is_some() && new_value.is_some() {
+            self.wrong(at, name, format!("{old}: {}", both_names_error(new)));
+        } else if old_value.is_some() {
+            let lines = &self.lines;
+            self.warnings.entry(old).or_insert_with(|| format!("{}: {old}: {}", lines.place(at), old_name_warning(new)));
+        }
+        new_value.or(old_value)
+    }
+
     fn unique(&mut self, at: usize, name: &str, key: Key, what: &str) {
         if let Some(first) = self.seen.insert(key, at) {
             let first = self.lines.place(first);
-            self.wrong(at, name, format!("{what} is there already, in the [[device]] at {first}; keep one of them"));
+            self.wrong(at, name, format!("{what} is already used by the [[device]] at {first}; keep one of them"));
         }
     }
 
@@ -240,16 +269,16 @@ impl Check<'_> {
         let before = self.problems.len();
         let name = entry.name.clone();
         if !is_name(&name) {
-            self.wrong(at, &name, "name: write 1 to 256 bytes without + # or control characters, and no $ in front");
+            self.wrong(at, &name, "name: must be 1 to 256 bytes without +, # or control characters, and must not start with $");
         }
         let mut tokens = Vec::with_capacity(entry.token_sha256.len());
         if entry.token_sha256.len() > TOKENS_MAX {
-            self.wrong(at, &name, format!("token_sha256: at most {TOKENS_MAX} at a time; take the old ones out"));
+            self.wrong(at, &name, format!("token_sha256: at most {TOKENS_MAX} tokens are allowed; remove the old ones"));
         }
         for text in entry.token_sha256.iter().take(TOKENS_MAX) {
             match verify::from_hex(text) {
                 Some(hash) => tokens.push(hash),
-                // Not repeated: it may be the token itself.
+                // Do not echo the value, because it may be the token itself.
                 None => self.wrong(
                     at,
                     &name,
@@ -265,16 +294,24 @@ impl Check<'_> {
             self.wrong(
                 at,
                 &name,
-                "certificate: write the name in the certificate, or leave it out if it is the device's",
+                "certificate: must be the name in the certificate; omit the key if that is the device's name",
             );
         }
         for (key, patterns) in [("publish", &entry.publish), ("subscribe", &entry.subscribe)] {
             self.filters(at, &name, key, patterns.as_deref().unwrap_or_default());
         }
         self.subjects(at, &name, &entry.speaks_for);
-        let max_bytes = entry.max_bytes.and_then(|size| match size {
+        let max_events_per_second = self.renamed(
+            at,
+            &name,
+            ("max_events", entry.max_events),
+            ("max_events_per_second", entry.max_events_per_second),
+        );
+        let max_bytes =
+            self.renamed(at, &name, ("max_bytes", entry.max_bytes), ("max_bytes_per_second", entry.max_bytes_per_second));
+        let max_bytes_per_second = max_bytes.and_then(|size| match size {
             Size::Bytes(bytes) => Some(bytes),
-            Size::Text(text) => parse_size(&text).map_err(|e| self.wrong(at, &name, format!("max_bytes: {e}"))).ok(),
+            Size::Text(text) => parse_size(&text).map_err(|e| self.wrong(at, &name, format!("max_bytes_per_second: {e}"))).ok(),
         });
         let device = Device {
             name: entry.name,
@@ -285,8 +322,8 @@ impl Check<'_> {
             subscribe: entry.subscribe.map(Into::into),
             speaks_for: entry.speaks_for,
             role: entry.role,
-            max_events: entry.max_events,
-            max_bytes,
+            max_events_per_second,
+            max_bytes_per_second,
             disabled: entry.disabled,
         };
         self.unique(at, &name, Key::Name(name.clone()), "the name");
@@ -305,7 +342,7 @@ impl Check<'_> {
             self.wrong(
                 at,
                 name,
-                format!("{key}: {filter:?} is no topic filter; write one such as \"devices/{{device}}/#\""),
+                format!("{key}: {filter:?} is not a topic filter; use one such as \"devices/{{device}}/#\""),
             );
         }
     }
@@ -319,13 +356,13 @@ impl Check<'_> {
             self.wrong(
                 at,
                 name,
-                format!("speaks_for: {pattern:?} matches no subject; write one such as \"press-7-*\""),
+                format!("speaks_for: {pattern:?} matches no subject; use a pattern such as \"press-7-*\""),
             );
         }
     }
 }
 
-/// Whether `text` is a topic filter (MQTT 5.0 §4.7.1).
+/// Returns `true` if `text` is a valid topic filter (MQTT 5.0 §4.7.1).
 pub fn is_filter(text: &str) -> bool {
     let last = text.split('/').count().saturating_sub(1);
     !text.is_empty()
@@ -350,7 +387,7 @@ mod tests {
 
     const HASH: &str = "6ca13d52ca70c883e0f0bb101e425a89e8624de51db2d2392593af6a84118090";
 
-    /// Takes the # away from the example's settings.
+    /// Uncomments the settings in the example file and loads it.
     #[test]
     fn the_example_file_loads_with_every_key() {
         let file = include_str!("../../../../config/devices.toml");
@@ -368,8 +405,8 @@ mod tests {
             subscribe: Some(["devices/{device}/#".to_owned(), "site/#".into()].into()),
             speaks_for: vec!["press-7-*".into()],
             role: Role::Device,
-            max_events: Some(100),
-            max_bytes: Some(64 << 10),
+            max_events_per_second: Some(100),
+            max_bytes_per_second: Some(64 << 10),
             disabled: false,
         };
         assert_eq!(devices, [expected]);
@@ -382,11 +419,11 @@ mod tests {
         let cases = [
             ("nam = 1", "devices.toml:4: unknown key `nam`, expected one of `name`"),
             ("role = \"admin\"", "devices.toml:4: unknown variant `admin`, expected `device` or `operator`"),
-            ("max_events = -1", "devices.toml:4: "),
-            ("max_bytes = \"64K\"", "devices.toml:2: device \"a\": max_bytes: "),
+            ("max_events_per_second = -1", "devices.toml:4: "),
+            ("max_bytes_per_second = \"64K\"", "devices.toml:2: device \"a\": max_bytes_per_second: "),
             ("token_sha256 = [\"s3cret\"]", "devices.toml:2: device \"a\": token_sha256: write the SHA-256"),
-            ("password = \"s3cret\"", "devices.toml:2: device \"a\": password: is no hash in PHC format"),
-            ("publish = [\"a/#/b\"]", "devices.toml:2: device \"a\": publish: \"a/#/b\" is no topic filter"),
+            ("password = \"s3cret\"", "devices.toml:2: device \"a\": password: is not a hash in PHC format"),
+            ("publish = [\"a/#/b\"]", "devices.toml:2: device \"a\": publish: \"a/#/b\" is not a topic filter"),
             ("speaks_for = [\"\"]", "devices.toml:2: device \"a\": speaks_for: "),
             ("certificate = \"\"", "devices.toml:2: device \"a\": certificate: "),
             ("name = \"b\"", "devices.toml:4: duplicate key"),
@@ -399,7 +436,7 @@ mod tests {
         }
         assert!(wrong("[[device]]\n").starts_with("devices.toml:1: missing key `name`"), "{}", wrong("[[device]]\n"));
         assert!(wrong("[[devices]]\nname = \"a\"").contains("devices are written as [[device]]"));
-        assert!(wrong("[[device]]\nname = \"a+\"").contains("name: write 1 to 256 bytes"));
+        assert!(wrong("[[device]]\nname = \"a+\"").contains("name: must be 1 to 256 bytes"));
     }
 
     #[test]
@@ -408,13 +445,35 @@ mod tests {
         let got = two("name = \"a\"", "name = \"a\"");
         assert!(
             got.contains(
-                "devices.toml:3: device \"a\": the name is there already, in the [[device]] at devices.toml:1"
+                "devices.toml:3: device \"a\": the name is already used by the [[device]] at devices.toml:1"
             ),
             "{got}"
         );
         let token = format!("token_sha256 = [\"{HASH}\"]");
-        assert!(two(&format!("name = \"a\"\n{token}"), &format!("name = \"b\"\n{token}")).contains("a token is there"));
-        assert!(two("name = \"a\"", "name = \"b\"\ncertificate = \"a\"").contains("certificate's name is there"));
+        assert!(two(&format!("name = \"a\"\n{token}"), &format!("name = \"b\"\n{token}")).contains("a token is already used"));
+        assert!(two("name = \"a\"", "name = \"b\"\ncertificate = \"a\"").contains("certificate's name is already used"));
+    }
+
+    #[test]
+    fn old_rate_keys_are_accepted_with_one_warning_each() {
+        let file = |suffix: &str| {
+            let rates = format!("max_events{suffix} = 3\nmax_bytes{suffix} = 9\n");
+            format!("[[device]]\nname = \"a\"\n{rates}[[device]]\nname = \"b\"\n{rates}")
+        };
+        let (expected, warnings) = parse_with_warnings("f", &file("_per_second")).unwrap();
+        assert!(warnings.is_empty(), "{warnings:?}");
+        assert_eq!((expected[1].max_events_per_second, expected[1].max_bytes_per_second), (Some(3), Some(9)));
+        let (devices, warnings) = parse_with_warnings("f", &file("")).unwrap();
+        assert_eq!(devices, expected);
+        assert_eq!(
+            warnings,
+            [
+                "f:1: max_bytes: was renamed to max_bytes_per_second; use the new name",
+                "f:1: max_events: was renamed to max_events_per_second; use the new name",
+            ]
+        );
+        let both = wrong(&(file("") + "max_events_per_second = 4\n"));
+        assert!(both.contains("max_events: is the old name of max_events_per_second"), "{both}");
     }
 
     #[test]
@@ -424,13 +483,13 @@ mod tests {
     }
 
     proptest! {
-        /// Anything at all: devices or words, never a panic; and what is taken keeps the rules.
+        /// Any text yields devices or an error, never a panic, and accepted devices are valid.
         #[test]
         fn any_text_is_read_or_refused(
             lines in proptest::collection::vec(
                 prop_oneof![
                     Just("[[device]]".to_owned()), "name = \"[a-c+#$]{0,2}\"", "publish = \\[\"[a+#/]{0,4}\"\\]",
-                    "max_bytes = (1|\"1KiB\"|\"x\")", "disabled = (true|false|1)", "\\PC{0,12}",
+                    "max_bytes(_per_second)? = (1|\"1KiB\"|\"x\")", "disabled = (true|false|1)", "\\PC{0,12}",
                 ],
                 0..12,
             ),

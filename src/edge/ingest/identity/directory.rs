@@ -1,4 +1,5 @@
-//! All devices of the file, found by name, token or certificate; and what a new file changes.
+//! Indexes the devices file by name, token and certificate, and computes which entries a new version of the file
+//! revokes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,13 +11,12 @@ use super::devices_file::Device;
 use super::filled::{Loaded, Names};
 use super::verify;
 
-/// A device of the file, for as long as nothing about it changes.
+/// A device from the devices file, with the token that is cancelled when its entry changes.
 #[derive(Debug)]
 pub struct Listed {
-    /// As in the file.
     pub device: Device,
     revoked: CancellationToken,
-    // Beside the token: asking that takes a lock that all connections of the device share.
+    // Mirrors `revoked`, because checking the token takes a lock that all of the device's connections share.
     over: AtomicBool,
 }
 
@@ -25,24 +25,23 @@ impl Listed {
         Arc::new(Self { device, revoked: CancellationToken::new(), over: AtomicBool::new(false) })
     }
 
-    /// Cancelled when the device is changed, disabled or taken out.
+    /// Returns the token that is cancelled when the device is changed, disabled or removed.
     pub fn revoked(&self) -> &CancellationToken {
         &self.revoked
     }
 
-    /// Whether it was.
     pub fn is_over(&self) -> bool {
         self.over.load(Ordering::Acquire)
     }
 
-    /// Ends everything that came in by this entry.
+    /// Revokes every identity that was authenticated through this entry.
     pub fn revoke(&self) {
         self.over.store(true, Ordering::Release);
         self.revoked.cancel();
     }
 }
 
-/// One state of the file. Cheap to clone.
+/// An indexed snapshot of the devices file. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Directory(Arc<Index>);
 
@@ -56,8 +55,9 @@ struct Index {
 }
 
 impl Directory {
-    /// The state that follows `self`: what has not changed stays the same entry. The second: the entries that are over,
-    /// for the caller to revoke once the new state is in force.
+    /// Builds the directory for a new version of the file, reusing unchanged entries.
+    ///
+    /// Also returns the changed and removed entries, which the caller must revoke once the new directory is in effect.
     pub fn next(&self, Loaded { devices, removed }: Loaded) -> (Self, Vec<Arc<Listed>>) {
         let mut next = Index {
             is_read: true,
@@ -83,41 +83,40 @@ impl Directory {
         (Self(Arc::new(next)), over)
     }
 
-    /// The device of this name.
     pub fn named(&self, name: &str) -> Option<&Arc<Listed>> {
         self.0.by_name.get(name)
     }
 
-    /// The device that `token` belongs to. (The table's own comparison stops at the first difference, but between
-    /// hashes: nobody can choose one that is close to another.)
+    /// Returns the device that `token` belongs to.
+    ///
+    /// The map lookup is not constant-time, which is safe because it compares hashes, and an attacker cannot choose a
+    /// hash prefix.
     pub fn with_token(&self, token: &[u8]) -> Option<&Arc<Listed>> {
         let hash = verify::token_hash(token);
         let listed = self.0.by_token.get(&hash)?;
         listed.device.tokens.iter().any(|kept| verify::same(kept, &hash)).then_some(listed)
     }
 
-    /// The device whose certificate bears `name`.
+    /// Returns the device whose certificate name is `name`.
     pub fn with_certificate(&self, name: &str) -> Option<&Arc<Listed>> {
         let by_device_name = || self.0.by_name.get(name).filter(|listed| listed.device.certificate.is_none());
         self.0.by_certificate.get(name).or_else(by_device_name)
     }
 
-    /// Whether a devices file has listed this name before and does not any more.
+    /// Returns `true` if an earlier devices file listed `name` and the current one does not.
     pub fn has_removed(&self, name: &str) -> bool {
         self.0.removed.contains(name)
     }
 
-    /// All of them.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Listed>> {
         self.0.by_name.values()
     }
 
-    /// Whether any state of the file was read.
+    /// Returns `true` if the file has been loaded successfully at least once.
     pub fn is_read(&self) -> bool {
         self.0.is_read
     }
 
-    /// Devices in the file.
     pub fn len(&self) -> usize {
         self.0.by_name.len()
     }

@@ -1,8 +1,8 @@
-//! The devices file that this gateway uses, and every name that it has ever listed, noted on disk.
+//! Keeps a record on disk of the devices file's path and of every name that the file has ever listed.
 //!
-//! The note answers two questions. A devices file without a byte is what a power cut leaves of one that was just written: it
-//! does not say that nobody is disabled. And a device that was taken out of the file stays shut out, also with a certificate or
-//! a JSON web token, which let in devices that no file has ever listed.
+//! The record serves two purposes. A power cut can leave a freshly written file empty, which must not be read as "no
+//! device is disabled". And a device removed from the file must stay denied, even though certificates and JWTs admit
+//! devices that were never listed.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -15,20 +15,21 @@ use super::devices_file::{self, DEVICES_MAX, Device, DevicesError};
 use tidegate_common::sys::files;
 use tidegate_mqtt::rules::is_name;
 
-/// The note in `node.data_dir`: the path of the file, then each name on a line of its own. Earlier versions wrote the path alone.
+/// Name of the record in `node.data_dir`. It holds the devices file's path, then one name per line. Earlier versions
+/// wrote only the path.
 const NAME: &str = "devices-file";
 
-/// Most names that are remembered: as many as one file can list, each with a certificate of another name. At 60 bytes
-/// each, more would fill the memory of a small gateway.
+/// Maximum number of remembered names: a full devices file in which every certificate name differs from the device
+/// name. At 60 bytes each, more would exhaust a small gateway's memory.
 const NAMES_MAX: usize = 2 * DEVICES_MAX;
 
-/// Names of devices and of their certificates.
+/// A set of device names and certificate names.
 pub type Names = HashSet<Box<str>>;
 
-/// The devices file that has named somebody, and whom.
+/// Loads the devices file, and uses the on-disk record to detect a truncated file and removed devices.
 #[derive(Debug, Default)]
 pub struct Filled {
-    /// Where that is noted. `None`: nowhere.
+    /// Path of the on-disk record, or `None` to keep it in memory only.
     note: Option<PathBuf>,
     noted: Mutex<Noted>,
 }
@@ -39,32 +40,35 @@ struct Noted {
     names: Names,
 }
 
-/// What a devices file says.
+/// The contents of a devices file, plus the names that have been removed from it.
 pub struct Loaded {
     pub devices: Vec<Device>,
-    /// Names that a devices file has listed before, and this one does not.
+    /// Names that an earlier devices file listed and this one does not.
     pub removed: Names,
 }
 
 impl Filled {
-    /// As it is noted in `data_dir`. Blocks.
+    /// Reads the record from `data_dir`, with blocking I/O. A missing record counts as empty.
     pub fn noted_in(data_dir: &Path) -> Self {
         let note = data_dir.join(NAME);
         let noted = std::fs::read(&note).map(|bytes| Noted::read(&bytes)).unwrap_or_default();
         Self { note: Some(note), noted: Mutex::new(noted) }
     }
 
-    /// Reads the devices file at `path`. Blocks.
+    /// Reads the devices file at `path` and updates the record, with blocking I/O.
     pub fn load(&self, path: &Path) -> Result<Loaded, DevicesError> {
         let text = devices_file::text_of(path)?;
         let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         let is_known = noted.file.as_deref() == Some(path);
         if text.is_empty() && is_known {
-            let reason = "is empty, as a power cut can leave a file, and has named devices before; put it back, or write a \
-                          line such as \"# nobody\" into it if that is meant";
+            let reason = "is empty, possibly after a power cut, but listed devices before; restore it, or add a line such as \
+                 \"# nobody\" if it should be empty";
             return Err(DevicesError::Text { path: path.to_owned(), reason: reason.to_owned() });
         }
-        let devices = devices_file::parse(&path.display().to_string(), &text)?;
+        let (devices, warnings) = devices_file::parse_with_warnings(&path.display().to_string(), &text)?;
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
         let names: HashSet<&str> = devices.iter().flat_map(names_of).collect();
         let is_news = noted.add(&names);
         if is_news || !devices.is_empty() && !is_known {
@@ -72,8 +76,8 @@ impl Filled {
             if let Err(error) = self.write(&noted) {
                 tracing::warn!(
                     %error,
-                    "cannot note which devices the devices file lists: after a restart, an emptied file looks like one without \
-                     devices, and a device that was taken out of it like one that was never in it"
+                    "cannot save the list of known devices; after a restart, an emptied devices file will not be \
+                     detected, and removed devices will look like unlisted ones"
                 );
             }
         }
@@ -107,7 +111,7 @@ impl Noted {
         bytes
     }
 
-    /// Remembers `names` as far as there is room. Returns whether one of them is new.
+    /// Adds `names`, up to [`NAMES_MAX`] in total. Returns `true` if any name was new.
     fn add(&mut self, names: &HashSet<&str>) -> bool {
         let before = self.names.len();
         for name in names {
@@ -115,8 +119,8 @@ impl Noted {
                 if self.names.len() == NAMES_MAX {
                     tracing::warn!(
                         names = NAMES_MAX,
-                        "too many devices were listed on this gateway to remember another one: if it is taken out of the devices \
-                         file by hand, its certificate or JSON web token lets it in again; use tidegate devices remove"
+                        "the list of known devices is full, so a new device that is deleted from the devices file by \
+                         hand can still log in with its certificate or JWT; use tidegate devices remove"
                     );
                     break;
                 }
@@ -127,7 +131,7 @@ impl Noted {
     }
 }
 
-/// The names under which a device could come without an entry.
+/// Returns the names with which `device` could authenticate by certificate or JWT after its entry is removed.
 fn names_of(device: &Device) -> impl Iterator<Item = &str> {
     let certificate = device.certificate.as_deref().filter(|name| is_name(name));
     std::iter::once(device.name.as_str()).chain(certificate)

@@ -1,4 +1,4 @@
-//! The gate: judges what a sender shows, and lets it in with a name and rights or says why not.
+//! Checks a client's credentials, and returns either an identity with its permissions or the reason for the denial.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -31,35 +31,38 @@ use tidegate_common::sys::watch::Look;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{self, IdentityMode};
 
-/// Passwords hashed at once: each takes 7 MiB and a core.
+/// Maximum number of passwords hashed concurrently. Each hash needs 7 MiB and one core.
 const HASHING_MAX: usize = 2;
 
-/// Logins that wait for that. At 30 ms each the last one waits for 8 s; clients give up soon after.
+/// Maximum number of logins queued for password hashing. At 30 ms per hash the last one waits 8 s, close to typical
+/// client timeouts.
 const WAITING_MAX: usize = 512;
 
-/// When a login that found that queue full may come again.
+/// Retry delay for a login that found the hashing queue full.
 const BUSY_WAIT: Duration = Duration::from_secs(5);
 
-/// When somebody whom a bad file names may come again: it is read again as often.
+/// Retry delay for a login that depends on an unreadable identity file. Matches the interval at which the file is
+/// retried.
 const UNREAD_WAIT: Duration = Duration::from_secs(30);
 
-/// How often somebody is judged anew because the files have changed meanwhile; then it shall come again.
+/// Maximum number of times a login is checked again because the identity files changed meanwhile. After that the client
+/// must reconnect.
 const ROUNDS_MAX: usize = 3;
 
-/// Identities that are not in the devices file, beyond which those that are gone are looked for early.
+/// Size of the token identity list at which entries of closed connections are removed without waiting for the periodic
+/// check.
 const GUESTS_SWEEP_AT: usize = 8192;
 
-/// The gate. One per process, shared by all ways in. Cheap to clone.
+/// Authenticates clients of all ingest protocols. There is one per process, and it is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Gate(pub(super) Arc<Shared>);
 
-/// What all clones share.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) clock: Clock,
     pub(super) state: RwLock<Arc<State>>,
     pub(super) counters: Counters,
-    /// Number of refusals since the start, by reason.
+    /// Number of denials since startup, by reason.
     refusals: Mutex<BTreeMap<&'static str, u64>>,
     pub(super) trouble: Mutex<reload::Trouble>,
     pub(super) filled: Filled,
@@ -73,12 +76,12 @@ pub(super) struct Shared {
     waiting: AtomicUsize,
     meters: Arc<Meters>,
     guests: Mutex<Guests>,
-    /// Told when other files or terms are in force.
+    /// Notified when new identity files or a new policy take effect.
     pub(super) changes: watch::Sender<()>,
     pub(super) audit: Audit,
 }
 
-/// What the files say, and how they are read.
+/// A snapshot of the devices file, the JWT keys and the `[identity]` policy.
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) directory: Directory,
@@ -87,18 +90,18 @@ pub(super) struct State {
 }
 
 impl State {
-    /// The devices file could not be read since the start.
+    /// Returns `true` if a devices file is configured but has been unreadable since startup.
     pub(super) fn lacks_devices(&self) -> bool {
         self.terms.config.devices_file.is_some() && !self.directory.is_read()
     }
 
-    /// The same of the keys of tokens.
+    /// Returns `true` if a JWT key file is configured but has been unreadable since startup.
     fn lacks_keys(&self) -> bool {
         self.terms.config.jwt_key_file.is_some() && self.keys.is_none()
     }
 }
 
-/// Identities that no entry of the devices file stands behind.
+/// Live identities that expire or have no entry in the devices file, tracked so that they can be revoked.
 #[derive(Debug, Default)]
 struct Guests {
     all: Vec<Guest>,
@@ -109,13 +112,13 @@ struct Guests {
 struct Guest {
     identity: Weak<Inner>,
     by_token: bool,
-    /// ms since 1970
+    /// Expiry of the JWT, in milliseconds since the Unix epoch.
     expires_ms: Option<i64>,
-    /// Under which the devices file would know it.
+    /// The name under which the devices file would list this identity.
     listed_as: Arc<str>,
 }
 
-/// Who somebody turned out to be.
+/// The result of a successful credential check.
 enum Who {
     Anonymous,
     LocalOperator,
@@ -133,7 +136,7 @@ impl Who {
     }
 }
 
-/// A refusal, with the device if it is known.
+/// A failed login, with the device's name if it is known.
 struct No {
     denied: Denied,
     device: Option<String>,
@@ -146,8 +149,11 @@ impl From<Denied> for No {
 }
 
 impl Gate {
-    /// Reads the files that `config` names and watches them until `tasks` stops. Runs within a runtime. A bad one, which a
-    /// power cut may have left, keeps out whom it names until it is good, and not the gateway from starting.
+    /// Loads the identity files that `config` names and watches them until `tasks` stops. Must be called within a Tokio
+    /// runtime.
+    ///
+    /// An invalid file, for example after a power cut, does not prevent startup. Clients that depend on it are denied
+    /// until it is fixed.
     pub fn start(tasks: &Tasks, config: &EdgeConfig, clock: Clock, metrics: &Metrics) -> Result<Self, IdentityError> {
         let counters = Counters::new(metrics);
         let mut files = reload::watched(&config.identity);
@@ -162,21 +168,21 @@ impl Gate {
         let local_token = LocalToken::load(&config.node.data_dir);
         let gate = Self::new(config, clock, counters, state, filled, local_token, audit)?;
         if is_bad {
-            tracing::error!("started with a bad file of [identity]: whom it names has to wait until it is good");
+            tracing::error!("started with an invalid [identity] file; clients that depend on it are denied until it is fixed");
             files = gate.look(files, Look::Asked);
         }
         reload::watch(tasks, gate.clone(), files)?;
         Ok(gate)
     }
 
-    /// For tests: everybody may do everything, and nothing is written down.
+    /// Creates an authenticator for tests, which allows everything and writes no audit log.
     pub fn open() -> Self {
         let (config, clock, counters) = (EdgeConfig::default(), Clock::system(), Counters::new(&Metrics::default()));
         let open = edge::Identity { mode: Some(IdentityMode::Open), ..edge::Identity::default() };
         let state = State { terms: Arc::new(Terms::of(&open)), ..State::default() };
         let (filled, local_token) = Default::default();
         let gate = Self::new(&config, clock, counters, state, filled, local_token, Audit::none());
-        gate.expect("a system that tests run on has randomness")
+        gate.expect("the test system provides randomness")
     }
 
     fn new(
@@ -205,61 +211,62 @@ impl Gate {
             known: Known::new()?,
             hashing: Arc::new(Semaphore::new(HASHING_MAX)),
             waiting: AtomicUsize::new(0),
-            meters: Arc::new(Meters::new(Rates { events: config.total_events, bytes: config.total_bytes })),
+            meters: Arc::new(Meters::new(Rates { events: config.total_events_per_second, bytes: config.total_bytes_per_second })),
             guests: Mutex::default(),
             changes: watch::Sender::default(),
             audit,
         })))
     }
 
-    /// Whether who shows no credential is let in.
+    /// Returns `true` if clients without credentials are accepted.
     pub fn is_open(&self) -> bool {
         self.state().terms.open
     }
 
-    /// Says how somebody who is no operator here becomes one.
+    /// Returns advice on how to get operator access to this gateway.
     pub fn operator_hint(&self) -> String {
         match self.state().terms.takes_local_token() {
-            true => format!("identity.mode is not set, so this takes the local token: {}", self.0.local_token.hint()),
+            true => format!("identity.mode is not set, so this requires the local token: {}", self.0.local_token.hint()),
             false => "give the credential the role operator in the devices file".to_owned(),
         }
     }
 
-    /// What keeps `config` from being used: looks at the files that it names. Blocks.
+    /// Checks that the files named in `config` can be loaded, with blocking I/O.
     pub fn check(config: &edge::Identity) -> Result<(), IdentityError> {
         reload::read(config, &Filled::default()).map(drop)
     }
 
-    /// From here on `config`, but for its log of refusals. Whoever is in was judged by the one before, and has to come
-    /// again. Reads files: not for async code.
+    /// Applies a new `[identity]` configuration, except for the audit log settings, and revokes all current identities.
+    ///
+    /// Uses blocking I/O, so it must not be called from async code.
     pub fn set(&self, config: &edge::Identity) -> Result<(), IdentityError> {
         let state = reload::read(config, &self.0.filled)?;
         let shared = &*self.0;
         shared.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
         let throttle = Throttle::new(config.lockout_after, config.lockout_max);
         *shared.throttle.lock().unwrap_or_else(PoisonError::into_inner) = throttle;
-        shared.meters.set_total(Rates { events: config.total_events, bytes: config.total_bytes });
+        shared.meters.set_total(Rates { events: config.total_events_per_second, bytes: config.total_bytes_per_second });
         *shared.trouble.lock().unwrap_or_else(PoisonError::into_inner) = reload::Trouble::default();
         let before = {
             let mut now = shared.state.write().unwrap_or_else(PoisonError::into_inner);
             std::mem::replace(&mut *now, Arc::new(state))
         };
-        // Only now: who is cut off and comes back at once must find the new state.
+        // Revoke only after the swap, so that a client that reconnects immediately sees the new state.
         before.terms.revoke();
         before.directory.all().for_each(|listed| listed.revoke());
         shared.changes.send_replace(());
-        tracing::info!("[identity] has changed: who is connected has to come again");
+        tracing::info!("[identity] has changed; connected clients must authenticate again");
         Ok(())
     }
 
-    /// Shows `look` each device of the file: its name, whether it is an operator, whether it is disabled.
+    /// Calls `look` for each device in the devices file, with its name, whether it is an operator, and whether it is
+    /// disabled.
     pub fn each_listed(&self, mut look: impl FnMut(&str, bool, bool)) {
         let state = self.state();
         let devices = state.directory.all().map(|listed| &listed.device);
         devices.for_each(|device| look(&device.name, device.role == Role::Operator, device.disabled));
     }
 
-    /// For the status page.
     pub fn status(&self) -> IdentityStatus {
         reload::status(self)
     }
@@ -268,8 +275,9 @@ impl Gate {
         self.0.state.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Judges what a sender shows. A refusal is in the log and counted when this returns.
-    /// May take as long as a queue of passwords; dropping it is harmless, and the attempt counts all the same.
+    /// Checks a client's credentials and returns its identity. A denial is counted and written to the audit log.
+    ///
+    /// May wait in the password hashing queue. Dropping the future is safe, and the attempt still counts.
     pub async fn identify(&self, presented: Presented<'_>) -> Result<Identity, Denied> {
         let presented = Presented { peer: presented.peer.to_canonical(), ..presented };
         let mut rounds = 0;
@@ -281,7 +289,8 @@ impl Gate {
             };
             let credential = who.credential();
             let identity = self.identity(&state, who, &presented);
-            // The files may have changed meanwhile: then it is judged by the new ones, or at last comes again.
+            // If the files changed meanwhile, check again. After `ROUNDS_MAX` attempts, revoke the identity so that the
+            // client reconnects.
             let settled = Arc::ptr_eq(&state, &self.state());
             if settled || rounds == ROUNDS_MAX {
                 if !settled && !identity.name().is_empty() {
@@ -314,9 +323,10 @@ impl Gate {
         }
     }
 
-    /// Counts a connection of `identity`, for as long as the guard lives. HTTP and MQTT count together; the anonymous
-    /// of open mode are not counted here, for all of them have one name. `instead`: it takes the place of another one of
-    /// its own, which is about to end: a device whose old connection hangs must be able to come back.
+    /// Counts a connection against the identity's limit until the guard is dropped.
+    ///
+    /// HTTP and MQTT share the limit. Anonymous clients are exempt, because they all have the same name. `instead`
+    /// allows one extra connection that replaces an old one, so that a device with a hung connection can reconnect.
     pub fn enter(&self, identity: &Identity, instead: bool) -> Result<ConnectionGuard, Denied> {
         let (Some(max), Some(meter)) = (identity.0.connections_max, &identity.0.meter) else {
             return Ok(ConnectionGuard(None));
@@ -329,7 +339,7 @@ impl Gate {
         Err(denied)
     }
 
-    /// Somebody was refused whom nobody here has judged.
+    /// Counts a denial that was decided outside the authenticator.
     pub fn turned_away(&self, reason: &'static str) {
         *self.0.refusals.lock().unwrap_or_else(PoisonError::into_inner).entry(reason).or_default() += 1;
     }
@@ -339,12 +349,12 @@ impl Gate {
         self.turned_away(reason);
     }
 
-    /// Refusals since the start, by reason.
+    /// Returns the number of denials since startup, by reason.
     pub fn refusals(&self) -> BTreeMap<&'static str, u64> {
         self.0.refusals.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Writes down that somebody who is in was refused something.
+    /// Counts an action that an authenticated client was denied, and writes it to the audit log.
     pub fn refused(&self, identity: &Identity, what: &Refused<'_>) {
         let quota;
         let text = match what {
@@ -372,7 +382,7 @@ impl Gate {
     async fn judge(&self, state: &State, presented: &Presented<'_>) -> Result<Who, No> {
         let secret = presented.bearer.map(str::as_bytes).or(presented.secret).filter(|secret| !secret.is_empty());
         let who = match (secret, presented.certificate) {
-            // Not even a certificate or a signed token: the file may disable its device.
+            // Deny even certificates and JWTs, because the unreadable file may disable the device.
             (Some(_), _) | (_, Some(_)) if state.lacks_devices() => {
                 return Err(Denied::NotReady { wait: UNREAD_WAIT }.into());
             }
@@ -385,7 +395,7 @@ impl Gate {
             Who::Device { listed, .. } if listed.device.disabled => {
                 Err(No { denied: Denied::Disabled, device: Some(listed.device.name.clone()) })
             }
-            // Taken out of the file, a device must not come back as one that was never in it.
+            // A device that was removed from the file must not return as an unlisted one.
             Who::Guest { name, .. } if state.directory.has_removed(&name) => {
                 Err(No { denied: Denied::Disabled, device: Some(name) })
             }
@@ -398,8 +408,8 @@ impl Gate {
         if secret.len() > verify::SECRET_BYTES_MAX {
             return Err(self.wrong(presented, Denied::BadCredential));
         }
-        // Also while the address is locked out: nobody can guess 256 bits, and one device with a wrong password must
-        // not keep out those that share its address.
+        // Tokens are checked even while the address is locked out. 256 bits cannot be guessed, and one device with a
+        // wrong password must not lock out others behind the same address.
         if state.terms.takes_local_token() && self.0.local_token.is(secret) {
             return Ok(Who::LocalOperator);
         }
@@ -417,7 +427,7 @@ impl Gate {
                 Err(rejected @ jwt::Rejected::Signature) => {
                     Err(self.wrong(presented, Denied::NotTaken(rejected.to_string())))
                 }
-                // Rightly signed: a device whose token has run out does not guess.
+                // The signature is valid, so this is not a guess and does not count toward the lockout.
                 Err(rejected) => Err(Denied::NotTaken(rejected.to_string()).into()),
             };
         }
@@ -455,21 +465,21 @@ impl Gate {
         }
     }
 
-    /// Whether the password is right, by Argon2, on a thread that may block. A failure is counted there, so that
-    /// hanging up before the answer does not help.
+    /// Verifies a password with Argon2 on a blocking thread. Failures are counted on that thread, so disconnecting
+    /// early does not evade the lockout.
     async fn hash(&self, presented: &Presented<'_>, stored: Option<&str>, secret: &[u8]) -> Result<bool, Denied> {
         let turn = {
             let _waiting = Waiting::enter(&self.0.waiting).ok_or(Denied::Busy { wait: BUSY_WAIT })?;
             self.0.hashing.clone().acquire_owned().await.map_err(|_| Denied::Busy { wait: BUSY_WAIT })?
         };
-        // Others of this address may have failed while this one waited.
+        // Other logins from this address may have failed while this one was queued.
         self.not_locked_out(presented)?;
         let (shared, peer, whose) = (self.0.clone(), presented.peer, self.0.whose(presented));
         let (stored, secret) = (stored.map(str::to_owned), secret.to_vec());
         let done = tokio::task::spawn_blocking(move || {
             let _turn = turn;
             shared.counters.passwords_hashed.inc();
-            // A longer one takes as long and is wrong.
+            // An overlong password is rejected, but still hashed so that it takes the same time.
             let fits = secret.len() <= verify::PASSWORD_BYTES_MAX;
             let secret = &secret[..secret.len().min(verify::PASSWORD_BYTES_MAX)];
             let right = verify::password_is(secret, stored.as_deref()) && fits;
@@ -490,10 +500,10 @@ impl Gate {
             return Ok(Who::Device { listed: listed.clone(), credential, expires_ms });
         }
         if state.directory.named(&name).is_some() {
-            // That device has another certificate.
+            // The devices file expects a different certificate name for this device.
             return Err(Denied::BadCredential.into());
         }
-        // Who signs certificates says who is known; to shut one out, list it as disabled.
+        // Any device with a certificate from the CA is accepted, unless the devices file lists it as disabled.
         Ok(Who::Guest { name, granted: Granted::default(), credential, expires_ms })
     }
 
@@ -533,7 +543,7 @@ impl Gate {
         let mut guest = None;
         match who {
             Who::Anonymous | Who::LocalOperator => {
-                // Nobody has a name of their own, so each address has a quota. No device's name has a control character.
+                // Anonymous clients get one quota per address. The NUL prefix cannot collide with a device name.
                 if rates.any() || shared.meters.limits_all() {
                     made.meter = Some(shared.meters.of(&format!("\0{}", presented.peer).into(), rates));
                     made.metered = true;
@@ -572,7 +582,8 @@ impl Gate {
     }
 }
 
-/// Whose token it is: a device of the file, with the rights that the file gives, or one that only the issuer knows.
+/// Maps JWT claims to a principal. A device in the devices file gets the file's permissions, any other gets the
+/// token's.
 fn bearer_of(state: &State, claims: Claims) -> Who {
     let (credential, expires_ms) = ("jwt", Some(claims.expires_ms));
     match state.directory.named(&claims.name) {
@@ -582,7 +593,8 @@ fn bearer_of(state: &State, claims: Claims) -> Who {
 }
 
 impl Shared {
-    /// Tells user names apart, for the throttle; nobody outside can find two that are the same to it.
+    /// Hashes the user name for the login throttle. The hash is randomly keyed, so attackers cannot construct
+    /// collisions.
     fn whose(&self, presented: &Presented<'_>) -> u64 {
         self.hasher.hash_one(presented.user)
     }
@@ -601,8 +613,10 @@ impl Shared {
         guests.all.push(guest);
     }
 
-    /// Ends the identities whose token has run out, and after a change of the files those that would be judged
-    /// otherwise now: whom the devices file knows now, and after a change of keys everybody with a token.
+    /// Revokes identities whose JWT has expired.
+    ///
+    /// With `files_changed`, also revokes unlisted identities that the devices file now lists. With `keys_changed`,
+    /// revokes all JWT identities.
     pub(super) fn see_out(&self, files_changed: bool, keys_changed: bool) {
         let now_ms = self.clock.unix_ms();
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner).clone();
@@ -626,7 +640,7 @@ impl Shared {
     }
 }
 
-/// One that waits for its password to be hashed.
+/// A slot in the password hashing queue, released when dropped.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {

@@ -1,7 +1,7 @@
-//! JSON web tokens (RFC 7519): signed by keys of ours, in force now, for us; and what their claims say.
+//! Verifies the signature, validity period and audience of JSON Web Tokens (RFC 7519), and extracts their claims.
 //!
-//! The key decides the algorithm, never the token (RFC 8725 §3.1): RSA → RS256, P-256 → ES256, Ed25519 → EdDSA. There is
-//! no way to an unsigned token or to one whose HMAC key would be the public key.
+//! The key determines the algorithm, never the token (RFC 8725 §3.1): RSA → RS256, P-256 → ES256, Ed25519 → EdDSA. This
+//! rules out unsigned tokens and tokens that use the public key as an HMAC secret.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -20,30 +20,30 @@ use super::devices_file::{Role, is_filter};
 use tidegate_config::edge::Identity;
 use tidegate_mqtt::rules::is_name;
 
-/// Most keys in the file: a rotation needs two, an issuer with several data centres a few.
+/// Maximum number of keys in the key file. Rotation needs two, and an issuer with several data centers a few more.
 const KEYS_MAX: usize = 8;
 
-/// Largest key file.
+/// Maximum size of the JWT key file in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// How far the issuer's clock may be from ours, in seconds (RFC 7519 §4.1.4: "no more than a few minutes").
+/// Tolerated clock skew between issuer and gateway, in seconds (RFC 7519 §4.1.4: "no more than a few minutes").
 const LEEWAY_S: f64 = 60.0;
 
-/// Most topics or subjects in one claim.
+/// Maximum number of topic filters or subjects in one list of the `tidegate` claim.
 const PATTERNS_MAX: usize = 64;
 
-/// Claim with what a token's bearer may do.
+/// Name of the claim that carries the bearer's permissions.
 const RIGHTS_CLAIM: &str = "tidegate";
 
-/// Why the key file is refused.
+/// An error from loading the JWT key file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("JWT key file {}: {reason}", path.display())]
+#[error("cannot use the JWT key file {}: {reason}", path.display())]
 pub struct KeyError {
     path: PathBuf,
     reason: String,
 }
 
-/// The issuer's keys and what its tokens must say.
+/// The issuer's public keys, and the issuer and audience that tokens must name.
 pub struct Keys {
     keys: Vec<(Algorithm, DecodingKey)>,
     pem: Vec<u8>,
@@ -58,57 +58,54 @@ impl std::fmt::Debug for Keys {
     }
 }
 
-/// What a token says of its bearer.
+/// The claims of a verified JWT.
 #[derive(Debug, PartialEq)]
 pub struct Claims {
-    /// The device.
+    /// The device name, taken from the claim that `identity.jwt_claim` selects.
     pub name: String,
-    /// When the token ends, in ms since 1970, leeway included.
+    /// Expiry in milliseconds since the Unix epoch, including the leeway.
     pub expires_ms: i64,
-    /// What it may do, if the token says so.
+    /// Permissions from the token's `tidegate` claim, or the defaults if it has none.
     pub rights: Granted,
 }
 
-/// The claim `tidegate`, all of it optional.
+/// The permissions in a JWT's `tidegate` claim. All fields are optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Granted {
-    /// Instead of `identity.publish`.
+    /// Overrides `identity.publish` for this token.
     pub publish: Option<Vec<String>>,
-    /// Instead of `identity.subscribe`.
+    /// Overrides `identity.subscribe` for this token.
     pub subscribe: Option<Vec<String>>,
-    /// Subjects besides its own name.
+    /// Patterns of event subjects that the device may use in addition to its own name.
     #[serde(default)]
     pub speaks_for: Vec<String>,
-    /// What it is for.
     #[serde(default)]
     pub role: Role,
 }
 
-/// Why a token is not taken. The words may be shown to its bearer.
+/// The reason why a JWT is rejected. The message is safe to show to the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejected {
-    /// It is no JWT, or not signed by a key of ours with that key's algorithm.
-    #[error("the token is not signed by an issuer that is trusted here")]
+    /// The token is malformed, or was not signed by a configured key with that key's algorithm.
+    #[error("the token is not signed by a trusted issuer")]
     Signature,
-    /// It is over.
     #[error("the token has expired; get a new one")]
     Expired,
-    /// It is not in force yet.
     #[error("the token is not valid yet; check the clocks of the issuer and of this gateway")]
     Early,
-    /// It is signed, and does not say what it must.
-    #[error("the token {0}")]
+    /// The signature is valid, but a claim is missing or wrong.
+    #[error("invalid JWT claims: the token {0}")]
     Claim(String),
 }
 
-/// Whether `text` has the shape of a JWT: three parts, of which the first begins a JSON object (`{"` in base64url).
+/// Returns `true` if `text` looks like a JWT: three parts, the first starting with `{"` in base64url.
 pub fn has_shape(text: &str) -> bool {
     text.starts_with("ey") && text.bytes().filter(|b| *b == b'.').count() == 2
 }
 
 impl Keys {
-    /// Reads the key file of `config`. Blocks.
+    /// Reads the public keys from the PEM file at `path`, with blocking I/O.
     pub fn load(path: &Path, config: &Identity) -> Result<Self, KeyError> {
         let failed = |reason: String| KeyError { path: path.to_owned(), reason };
         let mut pem = Vec::new();
@@ -116,19 +113,19 @@ impl Keys {
             .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut pem))
             .map_err(|e| failed(format!("cannot be read: {e}")))?;
         if pem.len() as u64 > FILE_BYTES_MAX {
-            return Err(failed("is no PEM file with public keys: it has more than 64 KiB".to_owned()));
+            return Err(failed("is larger than 64 KiB; expected a PEM file with public keys".to_owned()));
         }
         let keys = keys(&pem).map_err(failed)?;
         let (issuer, audience) = (config.jwt_issuer.clone(), config.jwt_audience.clone());
         Ok(Self { keys, pem, issuer, audience, claim: config.jwt_claim.clone() })
     }
 
-    /// Whether they come from the same file's content.
+    /// Returns `true` if both key sets were loaded from identical file contents.
     pub fn same(&self, other: &Self) -> bool {
         self.pem == other.pem
     }
 
-    /// Judges `token`. `now_ms`: ms since 1970.
+    /// Verifies `token` at the time `now_ms`, in milliseconds since the Unix epoch.
     pub fn verify(&self, token: &str, now_ms: i64) -> Result<Claims, Rejected> {
         let algorithm = algorithm(token).ok_or(Rejected::Signature)?;
         let claims = self
@@ -144,22 +141,22 @@ impl Keys {
     }
 
     fn judge(&self, claims: &Map<String, Value>, now_ms: i64) -> Result<Claims, Rejected> {
-        // Milliseconds of our era are whole numbers below 2^53.
+        // Current timestamps in milliseconds are below 2^53, so the cast is exact.
         #[allow(clippy::cast_precision_loss)]
         let now = now_ms as f64 / 1000.0;
         let lacks = |what: &str| Rejected::Claim(format!("has no {what}"));
-        let expires = claims.get("exp").and_then(Value::as_f64).ok_or_else(|| lacks("exp (when it ends)"))? + LEEWAY_S;
+        let expires = claims.get("exp").and_then(Value::as_f64).ok_or_else(|| lacks("exp (expiry) claim"))? + LEEWAY_S;
         if now >= expires {
             return Err(Rejected::Expired);
         }
         match claims.get("nbf").map(Value::as_f64) {
-            Some(None) => return Err(Rejected::Claim("has an nbf that is no time".to_owned())),
+            Some(None) => return Err(Rejected::Claim("has an nbf claim that is not a timestamp".to_owned())),
             Some(Some(begins)) if now < begins - LEEWAY_S => return Err(Rejected::Early),
             _ => {}
         }
         let text = |key: &str| claims.get(key).and_then(Value::as_str);
         if self.issuer.is_some() && text("iss") != self.issuer.as_deref() {
-            return Err(Rejected::Claim("is from another issuer (iss) than this gateway trusts".to_owned()));
+            return Err(Rejected::Claim("is from another issuer (iss) than the one this gateway trusts".to_owned()));
         }
         if let Some(ours) = &self.audience
             && !is_audience(claims.get("aud"), ours)
@@ -168,16 +165,16 @@ impl Keys {
         }
         let name = text(&self.claim).ok_or_else(|| lacks(&format!("{} that names the device", self.claim)))?;
         if !is_name(name) {
-            return Err(Rejected::Claim(format!("names a device in {} that can be none", self.claim)));
+            return Err(Rejected::Claim(format!("has an invalid device name in its {} claim", self.claim)));
         }
         let rights = claims.get(RIGHTS_CLAIM).map_or_else(|| Ok(Granted::default()), granted)?;
-        // Saturates: a token for ever ends at the end of time.
+        // The cast saturates for a token with a huge expiry.
         #[allow(clippy::cast_possible_truncation)]
         Ok(Claims { name: name.to_owned(), expires_ms: (expires * 1000.0) as i64, rights })
     }
 }
 
-/// `aud` is one string or a list of them (RFC 7519 §4.1.3).
+/// Returns `true` if the `aud` claim, a string or a list of strings (RFC 7519 §4.1.3), contains `ours`.
 fn is_audience(claim: Option<&Value>, ours: &str) -> bool {
     match claim {
         Some(Value::String(one)) => one == ours,
@@ -188,18 +185,19 @@ fn is_audience(claim: Option<&Value>, ours: &str) -> bool {
 
 fn granted(claim: &Value) -> Result<Granted, Rejected> {
     let wrong = |what: &str| Rejected::Claim(format!("has a claim {RIGHTS_CLAIM:?} {what}"));
-    let granted = Granted::deserialize(claim).map_err(|_| wrong("that is not understood"))?;
+    let granted = Granted::deserialize(claim).map_err(|_| wrong("that cannot be parsed"))?;
     let lists = [granted.publish.as_deref(), granted.subscribe.as_deref(), Some(&granted.speaks_for)];
     if lists.iter().flatten().any(|list| list.len() > PATTERNS_MAX) {
-        return Err(wrong("with too long a list"));
+        return Err(wrong("with a list that is too long"));
     }
     if lists[..2].iter().flatten().any(|list| !list.iter().all(|filter| is_filter(filter))) {
-        return Err(wrong("with something that is no topic filter"));
+        return Err(wrong("with an invalid topic filter"));
     }
     Ok(granted)
 }
 
-/// The algorithm that the token says it has. Extensions that must be understood (RFC 7515 §4.1.11) are not.
+/// Returns the algorithm in the token's header, or `None` if the header has critical extensions (RFC 7515 §4.1.11),
+/// none of which are supported.
 fn algorithm(token: &str) -> Option<Algorithm> {
     #[derive(Deserialize)]
     struct Header {
@@ -211,7 +209,8 @@ fn algorithm(token: &str) -> Option<Algorithm> {
     header.crit.is_none().then_some(header.alg)
 }
 
-/// The signature by `algorithm` alone: the claims are judged by our own clock, above.
+/// Returns validation settings that check only the signature. Claims are checked separately, against the injected
+/// clock.
 fn signature_only(algorithm: Algorithm) -> Validation {
     let mut validation = Validation::new(algorithm);
     validation.required_spec_claims.clear();
@@ -219,14 +218,14 @@ fn signature_only(algorithm: Algorithm) -> Validation {
     validation
 }
 
-/// The public keys in a PEM file, on their own or in certificates.
+/// Parses the public keys in a PEM file, from both key and certificate blocks.
 fn keys(pem: &[u8]) -> Result<Vec<(Algorithm, DecodingKey)>, String> {
     let mut keys = Vec::new();
     for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(pem) {
-        let (kind, der) = section.map_err(|e| format!("is no PEM file: {e}"))?;
+        let (kind, der) = section.map_err(|e| format!("is not a PEM file: {e}"))?;
         let number = keys.len() + 1;
         if number > KEYS_MAX {
-            return Err(format!("has more than {KEYS_MAX} keys; take the old ones out"));
+            return Err(format!("has more than {KEYS_MAX} keys; remove the old ones"));
         }
         let key = match kind {
             SectionKind::PublicKey => {
@@ -238,8 +237,8 @@ fn keys(pem: &[u8]) -> Result<Vec<(Algorithm, DecodingKey)>, String> {
                     .map_err(|_| format!("certificate {number} is damaged"))?;
                 public_key(certificate.public_key())
             }
-            _ => Err("is no public key; the private key belongs to the issuer alone: openssl pkey -pubout makes the \
-                      public one of it"
+            _ => Err("is not a public key; only the issuer may hold the private key, extract the public key with openssl \
+                 pkey -pubout"
                 .to_owned()),
         };
         keys.push(key.map_err(|e| format!("key {number} {e}"))?);
@@ -251,7 +250,8 @@ fn keys(pem: &[u8]) -> Result<Vec<(Algorithm, DecodingKey)>, String> {
 }
 
 fn public_key(key: &SubjectPublicKeyInfo<'_>) -> Result<(Algorithm, DecodingKey), String> {
-    // What ring takes: RFC 8017's RSAPublicKey, a point, 32 bytes; just what the bit string holds.
+    // The bit string already has the format that ring expects: an RSAPublicKey (RFC 8017), an EC point, or 32 raw
+    // bytes.
     let bytes = key.subject_public_key.data.as_ref();
     let kind = &key.algorithm.algorithm;
     if *kind == OID_PKCS1_RSAENCRYPTION {
@@ -264,7 +264,7 @@ fn public_key(key: &SubjectPublicKeyInfo<'_>) -> Result<(Algorithm, DecodingKey)
     if *kind == OID_KEY_TYPE_EC_PUBLIC_KEY && curve.is_some_and(|curve| curve == OID_EC_P256) {
         return Ok((Algorithm::ES256, DecodingKey::from_ec_der(bytes)));
     }
-    Err("is of a kind that is not taken; there are RSA (RS256), P-256 (ES256) and Ed25519 (EdDSA)".to_owned())
+    Err("has an unsupported type; use RSA (RS256), P-256 (ES256) or Ed25519 (EdDSA)".to_owned())
 }
 
 #[cfg(test)]
@@ -291,7 +291,7 @@ mod tests {
             let token = encode(&Header::new(Algorithm::ES256), &claims, &private).unwrap();
             keys.verify(&token, NOW_S * 1000).map(|claims| claims.name)
         };
-        // A minute is allowed for clocks that differ.
+        // One minute of clock skew is tolerated.
         for (claim, value) in
             [("aud", json!(["other", "tidegate"])), ("exp", json!(NOW_S - 59)), ("nbf", json!(NOW_S + 60))]
         {
@@ -309,7 +309,7 @@ mod tests {
         ] {
             assert!(matches!(judge(claim, value.clone()), Err(Rejected::Claim(_))), "{claim}: {value}");
         }
-        // The public key is no secret.
+        // A token that uses the public key as its HMAC secret must be rejected.
         let forged = encode(&Header::new(Algorithm::HS256), &claims, &EncodingKey::from_secret(public.as_bytes()));
         assert_eq!(keys.verify(&forged.unwrap(), NOW_S * 1000), Err(Rejected::Signature));
     }

@@ -1,52 +1,50 @@
-//! Which refusals are written down: of the same reason, source and device one in ten seconds, the others counted. [pure]
+//! Samples the audit log: writes one line per reason, source and device every ten seconds, and counts the rest. [pure]
 
 use core::net::IpAddr;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// One line per reason, source and device in this time.
+/// Length of a sampling window, in which each reason, source and device gets one log line.
 pub const WINDOW: Duration = Duration::from_secs(10);
 
-/// Most of these at once; beyond that the window of the oldest ends early.
+/// Maximum number of open sampling windows. Beyond that, the oldest window closes early.
 pub const KEYS_MAX: usize = 4096;
 
-/// Most lines in one window in all: an attack from very many addresses must not fill the log, or the disk with syncs.
+/// Maximum number of lines per window across all keys, so that an attack from many addresses cannot flood the log or
+/// the disk.
 pub const LINES_MAX: usize = 1000;
 
-/// What is counted together. By device too: many may share an address, and one that is refused all the time must not hide
-/// what another one tries.
+/// Identifies denials that are sampled together. Includes the device, so that one noisy device cannot hide others
+/// behind the same address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Key {
-    /// The reason's stable word.
+    /// Stable identifier of the denial reason.
     pub reason: &'static str,
-    /// Where from.
     pub source: Option<IpAddr>,
-    /// A device that exists.
+    /// The device's name, if it is a known device.
     pub device: Option<Arc<str>>,
 }
 
-/// Decides. Time is counted from any fixed moment.
+/// Decides which denials are written to the audit log. Times are durations since an arbitrary fixed instant.
 #[derive(Debug, Default)]
 pub struct Limiter {
-    /// Left out since the line that began the window.
+    /// Number of suppressed denials per key since its window opened.
     windows: HashMap<Key, u64>,
     order: VecDeque<(Duration, Key)>,
     lines_since: Duration,
     lines: usize,
 }
 
-/// What was left out of one window.
+/// The number of denials that were suppressed for one key in one window.
 #[derive(Debug, PartialEq, Eq)]
 pub struct LeftOut {
-    /// Of what.
     pub key: Key,
-    /// How many.
     pub count: u64,
 }
 
 impl Limiter {
-    /// Whether this one is written.
+    /// Records a denial, and returns `true` if it should be written to the log.
     pub fn note(&mut self, key: Key, now: Duration) -> bool {
         if let Some(left_out) = self.windows.get_mut(&key) {
             *left_out += 1;
@@ -62,7 +60,8 @@ impl Limiter {
         written
     }
 
-    /// The windows that are over, or too many, and left something out. Call after [`Limiter::note`] and now and then.
+    /// Closes expired and excess windows, and returns those that suppressed denials. Call this after
+    /// [`AuditSampler::record`] and periodically.
     pub fn over(&mut self, now: Duration) -> Vec<LeftOut> {
         let mut out = Vec::new();
         while let Some((began, _)) = self.order.front()
@@ -100,7 +99,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(512))]
 
-        /// Written or counted: nothing else happens to a refusal, and both are bounded.
+        /// Every denial is either logged or counted, and both are bounded.
         #[test]
         fn every_refusal_is_written_or_counted(steps in proptest::collection::vec((0_u32..9000, 0_u64..200), 1..2000)) {
             let mut l = Limiter::default();

@@ -1,4 +1,4 @@
-//! Who has used how much: the quotas of all devices, in a table that does not grow with the names that were ever seen.
+//! Tracks the quota usage of all devices, in a table that stays bounded however many names appear.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use super::quota::{Meter, Rates, Wait, admit};
 
-/// Entries beyond which those that hold nothing are thrown out. The others are as many as there are connections.
+/// Table size at which unreferenced quotas are evicted. The number of referenced ones is bounded by the number of
+/// connections.
 const SWEEP_AT: usize = 65_536;
 
-/// One device's quota. All of its connections share it.
+/// One device's quota, shared by all of its connections.
 pub type Shared = Arc<Mutex<Meter>>;
 
-/// All quotas.
+/// The per-device quotas and the gateway-wide total quota.
 #[derive(Debug)]
 pub struct Meters {
     started: Instant,
@@ -21,13 +22,12 @@ pub struct Meters {
 }
 
 impl Meters {
-    /// Nobody has used anything.
     pub fn new(total: Rates) -> Self {
         let total = total.any().then(|| Meter::new(total, Duration::ZERO));
         Self { started: Instant::now(), total: Mutex::new(total), by_name: Mutex::default() }
     }
 
-    /// From here on another limit for all together, which have used nothing of it.
+    /// Replaces the gateway-wide limit and resets its usage.
     pub fn set_total(&self, total: Rates) {
         let now = self.now();
         *self.total() = total.any().then(|| Meter::new(total, now));
@@ -41,7 +41,7 @@ impl Meters {
         self.started.elapsed()
     }
 
-    /// The quota of `name`, as far as it is used up, with these limits.
+    /// Returns the quota of `name` with its limits set to `rates`. Existing usage is kept.
     pub fn of(&self, name: &Arc<str>, rates: Rates) -> Shared {
         let now = self.now();
         let mut table = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
@@ -57,20 +57,20 @@ impl Meters {
         meter
     }
 
-    /// Takes from the quota of one and of all, or from neither.
+    /// Charges both the device's quota and the gateway-wide quota, or neither if one is exceeded.
     pub fn admit(&self, meter: &Shared, events: usize, bytes: usize) -> Result<(), Wait> {
         let mut meter = meter.lock().unwrap_or_else(PoisonError::into_inner);
         let mut total = self.total();
         admit(&mut meter, total.as_mut(), self.now(), events as u64, bytes as u64)
     }
 
-    /// Whether there is a limit on all together.
+    /// Returns `true` if a gateway-wide quota is configured.
     pub fn limits_all(&self) -> bool {
         self.total().is_some()
     }
 }
 
-/// Throws out what nobody holds and what has nothing to remember; if that is too little, what nobody holds.
+/// Evicts quotas that are unreferenced and idle. If the table is still full, evicts all unreferenced ones.
 fn sweep(table: &mut HashMap<Arc<str>, Shared>, now: Duration) {
     let held = |meter: &Shared| Arc::strong_count(meter) > 1;
     table.retain(|_, m| held(m) || !m.lock().unwrap_or_else(PoisonError::into_inner).is_idle(now));
@@ -87,7 +87,7 @@ mod tests {
     fn a_device_that_comes_back_finds_its_quota_as_it_left_it() {
         let meters = Meters::new(Rates::default());
         let (name, rates) = (Arc::from("a"), Rates { events: 1, bytes: 0 });
-        // An hour's debt, so that no slow machine refills it.
+        // Use an hour's worth of quota, so the bucket cannot refill even on a slow machine.
         meters.admit(&meters.of(&name, rates), 3600, 0).unwrap();
         assert!(meters.admit(&meters.of(&name, rates), 1, 0).is_err());
         assert!(meters.admit(&meters.of(&"b".into(), rates), 1, 0).is_ok());

@@ -1,4 +1,4 @@
-//! What the gate counts.
+//! Prometheus metrics of authentication and authorization.
 
 use std::time::Duration;
 
@@ -10,28 +10,25 @@ use prometheus_client::metrics::gauge::Gauge;
 use super::Denied;
 use tidegate_common::observe::metrics::family;
 
-/// Reason of a will that was not published.
+/// The `reason` label for a will that was not published because of missing permissions.
 pub const WILL: &str = "will";
 
-/// Label of a reason.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Reason {
     reason: &'static str,
 }
 
-/// Label of a kind of credential.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Credential {
     credential: &'static str,
 }
 
-/// Label of a file.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct File {
     file: &'static str,
 }
 
-/// All reasons for which a client is denied.
+/// Returns the denial reasons whose counters are initialized to zero.
 fn reasons() -> impl Iterator<Item = Reason> {
     let denied = [
         Denied::NoCredential,
@@ -46,16 +43,16 @@ tidegate_common::metrics! {
     /// Metrics of authentication. Clones share their values.
     pub struct Counters {
         admitted: Family<Credential, Counter> = "identity_admitted",
-            "Connections and requests let in, by kind of credential";
-        refused: Family<Reason, Counter> = "identity_refused", "Refusals by reason", family(reasons());
+            "Successful authentications by type of credential";
+        refused: Family<Reason, Counter> = "identity_refused", "Denied logins and actions by reason", family(reasons());
         file_bad: Family<File, Gauge> = "identity_file_bad",
-            "1 while a changed file is not in force because something in it is wrong",
+            "1 while a changed identity file is not in effect because it is invalid",
             family(["devices", "jwt-key"].map(|file| File { file }));
         pub passwords_hashed: Counter = "identity_passwords_hashed", "Passwords checked with Argon2";
-        pub audit_lost: Counter = "identity_audit_lost", "Refusals missing in the log because of the disk";
+        pub audit_lost: Counter = "identity_audit_lost", "Audit log lines dropped because the disk was too slow or failed";
         pub devices: Gauge = "identity_devices", "Devices in the devices file";
-        pub revoked: Counter = "identity_revoked", "Devices changed or removed while the gateway ran";
-        pub addresses_failed: Gauge = "identity_addresses_failed", "Addresses with failed attempts";
+        pub revoked: Counter = "identity_revoked", "Devices changed or removed in the devices file since startup";
+        pub addresses_failed: Gauge = "identity_addresses_failed", "Client addresses with recent failed logins";
     }
 }
 

@@ -1,16 +1,19 @@
-//! Who comes in, by HTTP, MQTT or otherwise, and what each may do. One model for all of them.
+//! Authenticates and authorizes clients, with one model for HTTP, MQTT and all other protocols.
 //!
 //! ```text
-//! Presented (token, password, JWT, certificate, address) ─► Gate ─┬─► Identity: name, rights, quotas, revoked
-//!                                                                 └─► Denied ─► audit log, metrics, throttle
+//! credentials (token, password, JWT, certificate) ─► Authenticator ─┬─► Identity: name, permissions, quotas, revocation
+//!                                                                   └─► Denied ─► audit log, metrics, login throttle
 //! ```
-//! Two modes. *Required*: who shows no right credential is refused. *Open*: everybody may do everything but touch the
-//! broker's own topics and what `identity.deny_subscribe` names. Where `identity.mode` is not set, the mode is open for devices,
-//! and what is for operators takes the local token (`security::local_token`). In open mode a credential is still looked at: a right one
-//! gives its device's name and quotas; a wrong one is refused if it claims to be a device of the file, or is a JSON
-//! web token while `identity.jwt_key_file` is set; any other is ignored, for many clients send one that nobody asked for.
 //!
-//! What a sender shows explicitly wins over the certificate of its connection.
+//! In *required* mode, clients without valid credentials are denied. In *open* mode, everything is allowed except the
+//! broker's own topics and those in `identity.deny_subscribe`. If `identity.mode` is not set, the mode is open for
+//! devices, and operator access requires the local token (`security::local_token`).
+//!
+//! Open mode still checks credentials. Valid ones give the device's name and quotas. Invalid ones are denied if they
+//! claim a device in the devices file, or are a JWT while `identity.jwt_key_file` is set. All others are ignored,
+//! because many clients send credentials unprompted.
+//!
+//! Explicit credentials take precedence over the connection's client certificate.
 
 mod audit;
 mod by_name;
@@ -47,71 +50,66 @@ use tidegate_common::security::throttle;
 use tidegate_mqtt::broker;
 use tidegate_mqtt::rules::Rights;
 
-/// What a sender shows.
+/// The credentials that a client presents, together with its address.
 #[derive(Clone, Copy)]
 pub struct Presented<'a> {
-    /// Its address.
     pub peer: IpAddr,
-    /// Leaf (DER) of a client certificate that TLS has verified.
+    /// The DER-encoded leaf of a client certificate that TLS has verified.
     pub certificate: Option<&'a [u8]>,
-    /// User name: a device's name, or anything beside a token.
+    /// The user name: a device's name with a password, or any value with a token.
     pub user: Option<&'a str>,
-    /// Password, or a token in its place.
+    /// A password, or a token sent in the password field.
     pub secret: Option<&'a [u8]>,
-    /// Bearer token (RFC 6750): one of ours, or a JSON web token.
+    /// A bearer token (RFC 6750): either a device token or a JWT.
     pub bearer: Option<&'a str>,
-    /// A page of another site made its reader's browser come here: who shows nothing right is not let in, in open mode either.
+    /// Set if a page of another site opened the connection. Valid credentials are then required even in open mode.
     pub foreign_page: bool,
 }
 
-/// Why somebody is not let in. The words may be shown to them.
+/// The reason why a login is denied. The message is safe to show to the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// Nothing was shown, and something must be.
-    #[error("a credential is needed: a token, name and password, or a client certificate")]
+    #[error("credentials are required: a token, a name and password, or a client certificate")]
     NoCredential,
-    /// It is wrong. Whether there is such a user is not said.
+    /// The password or token is wrong. The error does not reveal whether the user exists.
     #[error("the credential is wrong")]
     BadCredential,
-    /// A signed credential that is not taken, and why.
+    /// A JWT or certificate was rejected for the given reason.
     #[error("{0}")]
     NotTaken(String),
-    /// A right credential of a device that is switched off.
+    /// The credentials are valid, but the device is disabled or was removed from the devices file.
     #[error("this device is disabled on this gateway")]
     Disabled,
-    /// Its address has failed too often.
     #[error("too many failed attempts from this address; wait {} s", seconds(*wait))]
     LockedOut {
-        /// For how long still.
+        /// Remaining duration of the lockout.
         wait: Duration,
     },
-    /// It has as many connections as it may have.
-    #[error("this device has {max} connections already, as many as it may")]
+    /// The device has reached `identity.max_connections`.
+    #[error("this device already has {max} connections, which is the limit (identity.max_connections)")]
     TooManyConnections {
-        /// `identity.max_connections`
         max: usize,
     },
-    /// Too many passwords wait to be checked.
-    #[error("too many logins at once; wait {} s", seconds(*wait))]
+    /// The password hashing queue is full.
+    #[error("too many concurrent logins; wait {} s", seconds(*wait))]
     Busy {
-        /// When trying again makes sense.
+        /// Suggested delay before the client retries.
         wait: Duration,
     },
-    /// The file that would tell whether it is right could not be read since the start.
-    #[error("this gateway cannot read its identity.devices_file yet, and its log says why; try again in {} s", seconds(*wait))]
+    #[error("the gateway cannot read its identity.devices_file yet (see its log); try again in {} s", seconds(*wait))]
     NotReady {
-        /// When the file is read again.
+        /// Time until the gateway retries reading the file.
         wait: Duration,
     },
 }
 
-/// Whole seconds, rounded up.
+/// Returns `wait` in whole seconds, rounded up.
 pub fn seconds(wait: Duration) -> u64 {
     wait.as_secs() + u64::from(wait.subsec_nanos() > 0)
 }
 
 impl Denied {
-    /// A stable word for programs: the label in metrics and the reason in the log of refusals.
+    /// Returns the stable identifier that is used as a metric label and in the audit log.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::NoCredential => "no-credential",
@@ -125,7 +123,7 @@ impl Denied {
         }
     }
 
-    /// After which time the same may be tried again.
+    /// Returns the delay after which a retry may succeed, if the denial is temporary.
     pub fn wait(&self) -> Option<Duration> {
         match self {
             Self::LockedOut { wait } | Self::Busy { wait } | Self::NotReady { wait } => Some(*wait),
@@ -134,32 +132,32 @@ impl Denied {
     }
 }
 
-/// What somebody who is in was refused.
+/// An action that an authenticated client was denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refused<'a> {
-    /// To publish to this topic.
+    /// Publishing to this topic is not permitted.
     Publish(&'a str),
-    /// To subscribe to this filter.
+    /// Subscribing to this filter is not permitted.
     Subscribe(&'a str),
-    /// To subscribe to this filter while a limit is reached.
+    /// Subscribing to this filter would exceed a limit.
     SubscribeLimit(&'a str),
-    /// To send events of this subject.
+    /// Sending events with this subject is not permitted.
     Subject(&'a str),
-    /// To do what only operators may, such as sending this command.
+    /// The action, such as sending a command, requires the operator role.
     Operator(&'a str),
-    /// More than its quota.
+    /// The client exceeded a quota.
     Quota(Wait),
-    /// A message that can never be an event: it is too large, or is none.
+    /// The message is too large or is not a valid event.
     Event(&'a str),
-    /// An MQTT connection, for what its client sent.
+    /// An MQTT connection was refused or closed because of a packet that the client sent.
     Connection(&'a str),
 }
 
-/// The [`Refused::reason`] of an exceeded quota.
+/// The [`DeniedAction::reason`] for an exceeded quota.
 pub const QUOTA: &str = "quota";
 
 impl Refused<'_> {
-    /// A stable word for programs.
+    /// Returns the stable identifier that is used as a metric label and in the audit log.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Publish(_) => "publish",
@@ -174,7 +172,7 @@ impl Refused<'_> {
     }
 }
 
-/// Who a connection or request speaks for. Cheap to clone.
+/// An authenticated client with its permissions and quota. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Identity(Arc<Inner>);
 
@@ -183,34 +181,33 @@ struct Inner {
     name: Arc<str>,
     peer: IpAddr,
     rights: Arc<Rights>,
-    /// Topics on which not everybody's word counts who may publish to them.
+    /// Reserved topics, on which publishing is restricted beyond the normal permissions.
     topics: Arc<Topics>,
     operator: bool,
     listed: Option<Arc<Listed>>,
     terms: Arc<terms::Terms>,
     revoked: CancellationToken,
-    // Beside the token, whose question takes a lock.
+    // Mirrors `revoked`, because checking the token takes a lock.
     over: AtomicBool,
     meter: Option<Shared>,
     meters: Arc<Meters>,
-    /// Some rate is limited.
+    /// Whether any per-device or gateway-wide rate limit applies.
     metered: bool,
-    /// Most connections; `None`: they are not counted.
+    /// Connection limit, or `None` if connections are not counted.
     connections_max: Option<usize>,
 }
 
 impl Identity {
-    /// The device's name; empty: anonymous, in open mode.
+    /// Returns the device's name, which is empty for an anonymous client in open mode.
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// Its address.
     pub fn peer(&self) -> IpAddr {
         self.0.peer
     }
 
-    /// The name; of the anonymous the address.
+    /// Returns the key for per-sender fairness: the device's name, or the address of an anonymous client.
     pub fn sender(&self) -> Cow<'_, str> {
         match self.name() {
             "" => throttle::source(self.0.peer).to_string().into(),
@@ -218,52 +215,58 @@ impl Identity {
         }
     }
 
-    /// The name, to keep.
+    /// Returns the device's name as a shared string.
     pub fn shared_name(&self) -> Arc<str> {
         self.0.name.clone()
     }
 
-    /// May send commands to devices and read this gateway's status: those with role "operator" or the local token;
-    /// with `identity.mode = "open"` everybody.
+    /// Returns `true` if the client may send commands and read the gateway's status.
+    ///
+    /// This requires the role "operator" or the local token. With `identity.mode = "open"`, every client is an
+    /// operator.
     pub fn is_operator(&self) -> bool {
         self.0.operator
     }
 
-    /// Whether it may publish to this topic name. Commands and configurations come from the gateway and operators only,
-    /// also where a pattern of topics covers them, only who may speak for a device answers its commands, and what the gateway
-    /// says of its models nobody else says.
+    /// Returns `true` if the client may publish to `topic`.
+    ///
+    /// Reserved topics override the configured patterns. Only the gateway and operators publish commands and
+    /// configurations. Only clients that may speak for a device publish its command results. Only the gateway publishes
+    /// on the model topics.
     pub fn may_publish(&self, topic: &str) -> bool {
         may_publish(&self.0.name, &self.0.rights, self.0.operator, (&self.0.topics, topic))
     }
 
-    /// Whether it may subscribe to this filter, `$share/group/` taken off: everything that it can match is allowed.
+    /// Returns `true` if the client may receive every topic that `filter` can match. `filter` must not include a
+    /// `$share/group/` prefix.
     pub fn may_subscribe(&self, filter: &str) -> bool {
         self.0.rights.may_subscribe(&self.0.name, filter)
     }
 
-    /// Whether it may send events of this subject, or act as this device.
+    /// Returns `true` if the client may send events with this subject, or act as the device of that name.
     pub fn may_speak_for(&self, subject: &str) -> bool {
         self.0.rights.may_speak_for(&self.0.name, subject)
     }
 
-    /// Cancelled when the credential or the rights are changed, disabled, taken out or over: close the connection.
+    /// Returns the token that is cancelled when the credentials or permissions change or expire. The connection must
+    /// then be closed.
     pub fn revoked(&self) -> &CancellationToken {
         &self.0.revoked
     }
 
-    /// Whether it was; cheap enough for every request.
+    /// Returns `true` if the identity has been revoked. Cheap enough to call for every request.
     pub fn is_revoked(&self) -> bool {
         self.0.over.load(Ordering::Acquire)
             || self.0.terms.is_over()
             || self.0.listed.as_ref().is_some_and(|listed| listed.is_over())
     }
 
-    /// Whether [`Identity::admit`] can say no.
+    /// Returns `true` if a quota applies, so that [`Identity::admit`] can fail.
     pub fn is_metered(&self) -> bool {
         self.0.metered
     }
 
-    /// Takes from the quotas of the device and of all, or says how long to wait.
+    /// Charges the device's quota and the gateway-wide quota. The error contains the time to wait.
     pub fn admit(&self, events: usize, bytes: usize) -> Result<(), Wait> {
         match &self.0.meter {
             Some(meter) if self.0.metered => self.0.meters.admit(meter, events, bytes),
@@ -301,7 +304,7 @@ impl broker::Rules for Identity {
     }
 }
 
-/// One connection of a device; dropped, it makes room for another.
+/// Counts one connection toward a device's connection limit until dropped.
 #[derive(Debug)]
 pub struct ConnectionGuard(Option<Shared>);
 

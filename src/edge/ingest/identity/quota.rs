@@ -1,60 +1,59 @@
-//! How much a device may send: token buckets for events and bytes, and a count of connections. [pure]
+//! Enforces device quotas, with token buckets for events and bytes and a count of connections. [pure]
 
 use std::time::Duration;
 
 use tidegate_common::sys::bucket::Bucket;
 
-/// The most of one device or of all; 0: no limit.
+/// Rate limits for one device or for all devices together. Zero means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rates {
-    /// Events a second.
+    /// Maximum number of events per second.
     pub events: u64,
-    /// Bytes a second.
+    /// Maximum number of payload bytes per second.
     pub bytes: u64,
 }
 
 impl Rates {
-    /// Whether there is any limit.
+    /// Returns `true` if at least one rate is limited.
     pub fn any(self) -> bool {
         self.events > 0 || self.bytes > 0
     }
 }
 
-/// Which limit was reached.
+/// Identifies the rate limit that was exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
-    /// Events a second of this device.
+    /// The device's own limit on events per second.
     Events,
-    /// Bytes a second of this device.
+    /// The device's own limit on bytes per second.
     Bytes,
-    /// Events a second of all devices.
+    /// The gateway-wide limit on events per second.
     TotalEvents,
-    /// Bytes a second of all devices.
+    /// The gateway-wide limit on bytes per second.
     TotalBytes,
 }
 
 impl std::fmt::Display for Limit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Events => "this device's events a second",
-            Self::Bytes => "this device's bytes a second",
-            Self::TotalEvents => "all devices' events a second",
-            Self::TotalBytes => "all devices' bytes a second",
+            Self::Events => "this device's events per second",
+            Self::Bytes => "this device's bytes per second",
+            Self::TotalEvents => "all devices' events per second",
+            Self::TotalBytes => "all devices' bytes per second",
         })
     }
 }
 
-/// A quota is used up for now.
+/// The error for a temporarily exhausted quota, with the time until it has refilled enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the quota of {limit} is used up; try again in {} ms", time.as_millis())]
+#[error("the quota of {limit} is exceeded; try again in {} ms", time.as_millis())]
 pub struct Wait {
-    /// When the same may be tried again, from now.
+    /// Delay after which the same request would fit the quota.
     pub time: Duration,
-    /// Which one.
     pub limit: Limit,
 }
 
-/// What one device, or all together, has left.
+/// The remaining quota and the connection count of one device, or of all devices together.
 #[derive(Clone, Copy, Debug)]
 pub struct Meter {
     events: Bucket,
@@ -63,12 +62,11 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Full buckets, no connections.
     pub fn new(rates: Rates, now: Duration) -> Self {
         Self { events: Bucket::new(rates.events, now), bytes: Bucket::new(rates.bytes, now), connections: 0 }
     }
 
-    /// Changes the limits, where they differ: with full buckets.
+    /// Changes the rate limits. If they differ from the current ones, the buckets start full.
     pub fn set(&mut self, rates: Rates, now: Duration) {
         if (self.events.rate(), self.bytes.rate()) != (rates.events, rates.bytes) {
             let connections = self.connections;
@@ -86,29 +84,28 @@ impl Meter {
         self.bytes.take(bytes);
     }
 
-    /// Nothing would be forgotten with it.
+    /// Returns `true` if there are no connections and both buckets are full, so that dropping the quota loses nothing.
     pub fn is_idle(&mut self, now: Duration) -> bool {
         self.refill(now);
         self.connections == 0 && self.events.is_full() && self.bytes.is_full()
     }
 
-    /// One connection more, if there are fewer than `most`.
+    /// Counts a new connection and returns `true`, unless `most` connections are already open.
     pub fn enter(&mut self, most: usize) -> bool {
         let free = self.connections < most;
         self.connections += usize::from(free);
         free
     }
 
-    /// One connection less.
     pub fn leave(&mut self) {
         self.connections = self.connections.saturating_sub(1);
     }
 }
 
-/// No wait.
+/// Placeholder for a limit that requires no wait.
 const NONE: (Duration, Limit) = (Duration::ZERO, Limit::TotalEvents);
 
-/// Takes `events` and `bytes` from the device's quota and from everybody's, or from neither.
+/// Charges `events` and `bytes` to both the device's quota and the total quota, or to neither if one is exceeded.
 pub fn admit(
     device: &mut Meter,
     total: Option<&mut Meter>,
@@ -185,7 +182,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2048))]
 
-        /// Over any time, no more than the rate's worth, one bucket and one batch's debt; and who waits as told is served.
+        /// Any interval admits at most the rate plus one bucket and one batch of debt. A client that waits the
+        /// indicated time is admitted.
         #[test]
         fn the_rate_holds_over_any_time(
             rate in 1_u64..1000,
@@ -207,7 +205,7 @@ mod tests {
             }
         }
 
-        /// A clock that goes back gives nothing.
+        /// A clock that goes backward adds no tokens.
         #[test]
         fn time_that_stands_gives_nothing(times in proptest::collection::vec(0_u64..1_000_000_000, 1..50)) {
             let mut meter = Meter::new(Rates { events: 5, bytes: 0 }, SECOND);

@@ -1,4 +1,5 @@
-//! The files behind the gate: read at start, and again when they change. A bad file changes nothing but what is said.
+//! Loads the devices file and the JWT key file at startup and whenever they change. An invalid file is reported, and
+//! the previous version stays in effect.
 
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
@@ -16,44 +17,40 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::watch::{Look, Looks, Watched};
 use tidegate_config::edge::Identity;
 
-/// Most names of removed devices in one line of the log.
+/// Maximum number of removed device names in one log line.
 const TOLD_MAX: usize = 10;
 
-/// Why nobody can be let in.
+/// An error from setting up or reconfiguring authentication.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The devices file is bad.
     #[error(transparent)]
     Devices(#[from] DevicesError),
-    /// The key file is bad.
     #[error(transparent)]
     Keys(#[from] KeyError),
-    /// No randomness.
     #[error(transparent)]
     Randomness(#[from] NoRandomness),
-    /// Signals cannot be listened for.
     #[error("cannot listen for SIGHUP: {0}")]
     Signal(#[from] std::io::Error),
 }
 
-/// What is wrong with the files now; the state before is in force.
+/// Current errors of the identity files. The last valid version of each file stays in effect.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Trouble {
     devices: Option<String>,
     keys: Option<String>,
 }
 
-/// The gate on the status page.
+/// The authentication section of the gateway's status.
 #[derive(Clone, Debug, Serialize)]
 pub struct IdentityStatus {
-    /// "open" or "required"
+    /// The identity mode: `"open"` or `"required"`.
     pub mode: &'static str,
-    /// Devices in the file.
+    /// Number of devices in the devices file.
     pub devices: usize,
-    /// Why a changed devices file is not in force.
+    /// The error that keeps a changed devices file from taking effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub devices_file_error: Option<String>,
-    /// Why a changed key file is not in force.
+    /// The error that keeps a changed JWT key file from taking effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jwt_key_file_error: Option<String>,
 }
@@ -68,9 +65,10 @@ pub(super) fn status(gate: &Gate) -> IdentityStatus {
     }
 }
 
-/// How each file is before it is read.
+/// Change detection for the devices file and the JWT key file. Created before the files are read, so that no change is
+/// missed.
 pub(super) struct WatchedFiles {
-    /// Which files: devices and keys.
+    /// Paths of the devices file and the JWT key file, in that order.
     of: [Option<PathBuf>; 2],
     devices: Watched,
     keys: Watched,
@@ -82,7 +80,7 @@ pub(super) fn watched(config: &Identity) -> WatchedFiles {
     WatchedFiles { of, devices: watch(&config.devices_file), keys: watch(&config.jwt_key_file) }
 }
 
-/// Reads both files for the first time.
+/// Loads the devices file and the JWT key file into a new snapshot.
 pub(super) fn read(config: &Identity, filled: &Filled) -> Result<State, IdentityError> {
     let loaded = config.devices_file.as_deref().map(|path| filled.load(path)).transpose()?;
     let keys = read_keys(config)?.map(Arc::new);
@@ -94,7 +92,7 @@ fn read_keys(config: &Identity) -> Result<Option<Keys>, KeyError> {
     config.jwt_key_file.as_deref().map(|path| Keys::load(path, config)).transpose()
 }
 
-/// Looks at the files, and at what runs out, until `tasks` stops.
+/// Spawns the task that reloads changed files and revokes expired identities until `tasks` stops.
 pub(super) fn watch(tasks: &Tasks, gate: Gate, files: WatchedFiles) -> Result<(), IdentityError> {
     let mut looks = Looks::new()?;
     let stopping = tasks.stopping().clone();
@@ -106,10 +104,10 @@ pub(super) fn watch(tasks: &Tasks, gate: Gate, files: WatchedFiles) -> Result<()
                 () = stopping.cancelled() => return Ok(()),
             };
             let gate = gate.clone();
-            // Reading and hashing a large file takes its time.
+            // Reading and indexing a large file is too slow for the async thread.
             files = tokio::task::spawn_blocking(move || gate.look(files, look)).await?;
         }
-        #[allow(unreachable_code)] // says what the task's error is
+        #[allow(unreachable_code)] // only fixes the task's error type
         Ok::<(), tokio::task::JoinError>(())
     });
     Ok(())
@@ -124,7 +122,7 @@ impl Gate {
             files = watched(config);
         }
         let look = if others { Look::Asked } else { look };
-        // Both are looked at, whatever the first says.
+        // Poll both watchers unconditionally, without short-circuiting.
         let (devices, keys) = (files.devices.is_due(look), files.keys.is_due(look));
         let devices_changed = devices && self.load_devices(&state, &mut files.devices);
         let keys_changed = keys && self.load_keys(&state, &mut files.keys);
@@ -132,7 +130,7 @@ impl Gate {
         files
     }
 
-    /// `true`: another state is in force.
+    /// Reloads the devices file. Returns `true` if a new version took effect.
     fn load_devices(&self, asked: &State, file: &mut Watched) -> bool {
         let Some(path) = &asked.terms.config.devices_file else { return false };
         let read = self.0.filled.load(path).map_err(|e| e.to_string());
@@ -143,7 +141,7 @@ impl Gate {
             Ok(loaded) => loaded,
             Err(reason) => {
                 if is_news {
-                    tracing::error!(%reason, "the devices file is not in force: the devices stay as they were");
+                    tracing::error!(%reason, "cannot load the devices file; keeping the previous list of devices");
                 }
                 trouble.devices = Some(reason);
                 return false;
@@ -154,7 +152,7 @@ impl Gate {
         let (over, directory) = {
             let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
             if !Arc::ptr_eq(&state.terms, &asked.terms) {
-                // Another file counts by now, and was read.
+                // The configuration changed meanwhile, and its devices file is already loaded.
                 return false;
             }
             let (directory, over) = state.directory.next(loaded);
@@ -163,18 +161,18 @@ impl Gate {
             self.0.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
             (over, directory)
         };
-        // Only now: who is cut off and comes back at once must find the new state.
+        // Revoke only after the swap, so that a client that reconnects immediately sees the new state.
         for listed in &over {
             listed.revoke();
         }
         self.0.changes.send_replace(());
         self.0.counters.revoked.inc_by(over.len() as u64);
-        tracing::info!(devices = directory.len(), changed_or_removed = over.len(), "the devices file was read again");
+        tracing::info!(devices = directory.len(), changed_or_removed = over.len(), "reloaded the devices file");
         tell_removed(&over, &directory);
         true
     }
 
-    /// `true`: other keys are in force.
+    /// Reloads the JWT key file. Returns `true` if different keys took effect.
     fn load_keys(&self, asked: &State, file: &mut Watched) -> bool {
         let Some(path) = &asked.terms.config.jwt_key_file else { return false };
         let read = read_keys(&asked.terms.config).map_err(|e| e.to_string());
@@ -196,12 +194,12 @@ impl Gate {
                 }
                 let (directory, terms) = (state.directory.clone(), state.terms.clone());
                 *state = Arc::new(State { directory, keys: keys.map(Arc::new), terms });
-                tracing::info!(file = %path.display(), "the JWT key file was read again");
+                tracing::info!(file = %path.display(), "reloaded the JWT key file");
                 true
             }
             Err(reason) => {
                 if is_news {
-                    tracing::error!(%reason, "the JWT key file is not in force: the keys stay as they were");
+                    tracing::error!(%reason, "cannot load the JWT key file; keeping the previous keys");
                 }
                 trouble.keys = Some(reason);
                 false
@@ -210,7 +208,8 @@ impl Gate {
     }
 }
 
-/// Names devices that were taken out of the file, for their owner may expect that they can still come in by certificate.
+/// Logs the devices that were removed from the file, because the operator may expect that their certificates still
+/// work.
 fn tell_removed(over: &[Arc<Listed>], directory: &Directory) {
     let is_removed = |listed: &&Arc<Listed>| directory.named(&listed.device.name).is_none();
     let mut names: Vec<&str> = over.iter().filter(is_removed).map(|listed| &*listed.device.name).collect();
@@ -222,7 +221,7 @@ fn tell_removed(over: &[Arc<Listed>], directory: &Directory) {
     tracing::warn!(
         removed,
         ?names,
-        "devices were taken out of the devices file and stay shut out, also with a certificate or a JSON web token; to let one in \
+        "devices were removed from the devices file and are now denied, even with a certificate or JWT; to allow one \
          again: tidegate devices add NAME"
     );
 }
@@ -243,7 +242,7 @@ mod tests {
         let mut files = gate.look(watched(&config), Look::Asked);
         assert!(status(&gate).devices_file_error.is_some());
         std::fs::write(&file, "[[device]]\nname = \"a\"\n").unwrap();
-        files.devices.changed(); // the look that failed had seen it as it is
+        files.devices.changed(); // as if the failed check had already seen this version
         for _ in 0..100 {
             files = gate.look(files, Look::Regular);
         }

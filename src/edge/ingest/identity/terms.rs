@@ -1,4 +1,4 @@
-//! What `[identity]` says, as the gate uses it; and whether it still does.
+//! Derives the authenticator's policy and default permissions from the `[identity]` configuration.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,16 +11,16 @@ use super::quota::Rates;
 use tidegate_config::edge::{self, IdentityMode};
 use tidegate_mqtt::rules::{Patterns, Rights, Subjects};
 
-/// What `[identity]` says.
+/// One version of the `[identity]` configuration, revoked when it is replaced.
 #[derive(Debug)]
 pub struct Terms {
     pub config: edge::Identity,
-    /// Who shows no credential is let in.
+    /// Whether clients without credentials are accepted.
     pub open: bool,
     pub defaults: Defaults,
-    /// Whoever was judged by them is not in any more.
+    /// Cancelled when the policy is replaced, which revokes the identities authenticated under it.
     pub revoked: CancellationToken,
-    // Beside the token, whose question takes a lock.
+    // Mirrors `revoked`, because checking the token takes a lock.
     over: AtomicBool,
 }
 
@@ -31,7 +31,6 @@ impl Default for Terms {
 }
 
 impl Terms {
-    /// Those of `config`.
     pub fn of(config: &edge::Identity) -> Self {
         let list = |list: &[String]| -> Patterns { list.into() };
         let deny_subscribe = list(&config.deny_subscribe);
@@ -48,49 +47,50 @@ impl Terms {
             open: Arc::new(Rights::open(deny_subscribe.clone())),
             guest: Arc::new(guest),
             deny_subscribe,
-            rates: Rates { events: config.max_events, bytes: config.max_bytes },
+            rates: Rates { events: config.max_events_per_second, bytes: config.max_bytes_per_second },
         };
         let open = config.mode != Some(IdentityMode::Required);
         Self { config: config.clone(), open, defaults, revoked: CancellationToken::new(), over: AtomicBool::new(false) }
     }
 
-    /// Whether everybody may do what is for operators: only where somebody has written that the gateway is open. That nothing
-    /// is said, and it listens on this machine alone, is no such word: a proxy here passes on requests of the whole world.
+    /// Returns `true` if every client is an operator, which requires an explicit `identity.mode = "open"`.
+    ///
+    /// Listening only on localhost is not enough, because a local proxy may forward requests from anywhere.
     pub fn everybody_operates(&self) -> bool {
         self.config.mode == Some(IdentityMode::Open)
     }
 
-    /// Whether the local token makes an operator: where nobody has said who is one.
+    /// Returns `true` if the local token grants operator access, which is the case when `identity.mode` is not set.
     pub fn takes_local_token(&self) -> bool {
         self.config.mode.is_none()
     }
 
-    /// Whether other ones are in force.
+    /// Returns `true` if a newer policy has replaced this one.
     pub fn is_over(&self) -> bool {
         self.over.load(Ordering::Acquire)
     }
 
-    /// Other ones are in force: ends everything that came in by these.
+    /// Marks the policy as replaced, and revokes every identity that was authenticated under it.
     pub fn revoke(&self) {
         self.over.store(true, Ordering::Release);
         self.revoked.cancel();
     }
 }
 
-/// What holds where neither file nor token says otherwise.
+/// Default permissions and quotas, used where neither the devices file nor a JWT overrides them.
 #[derive(Debug)]
 pub struct Defaults {
     publish: Patterns,
     subscribe: Patterns,
     deny_subscribe: Patterns,
     pub open: Arc<Rights>,
-    /// Of who is not in the devices file and whose token says nothing.
+    /// Permissions of an identity for which neither the devices file nor a JWT specifies any.
     pub guest: Arc<Rights>,
     pub rates: Rates,
 }
 
 impl Defaults {
-    /// Of a device of the file.
+    /// Returns the permissions of a device in the devices file.
     pub fn rights_of(&self, listed: &Listed) -> Arc<Rights> {
         let (device, defaults) = (&listed.device, self);
         if device.publish.is_none() && device.subscribe.is_none() && device.speaks_for.is_empty() {
@@ -104,7 +104,7 @@ impl Defaults {
         })
     }
 
-    /// Of who comes with a token.
+    /// Returns the permissions of an unlisted identity, with the overrides from its JWT applied.
     pub fn rights_granted(&self, granted: Granted) -> Arc<Rights> {
         let defaults = self;
         if granted.publish.is_none() && granted.subscribe.is_none() && granted.speaks_for.is_empty() {

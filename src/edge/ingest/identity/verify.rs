@@ -1,4 +1,4 @@
-//! Secrets at rest: tokens as SHA-256, passwords as Argon2id; making them, and telling a right one from a wrong one.
+//! Generates, hashes and verifies secrets. Tokens are stored as SHA-256 hashes and passwords as Argon2id hashes.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{LazyLock, Mutex, PoisonError};
@@ -11,28 +11,28 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ring::{digest, hmac};
 use subtle::ConstantTimeEq as _;
 
-/// What a token begins with, so that people and scanners of secrets recognise one.
+/// Prefix of every device token, so that people and secret scanners can recognize one.
 pub const TOKEN_PREFIX: &str = "tgd_";
 
-/// Longest secret that is looked at, in bytes: a JSON web token with many claims has a few KiB.
+/// Maximum length of a secret in bytes. A JWT with many claims has a few KiB.
 pub const SECRET_BYTES_MAX: usize = 16 << 10;
 
-/// Longest password: no person types more, and every byte of a longer one would be hashed.
+/// Maximum length of a password in bytes, which bounds the input of the password hash.
 pub const PASSWORD_BYTES_MAX: usize = 1024;
 
-/// Argon2id with 7 MiB, 5 passes: of OWASP's equally strong settings (Password Storage Cheat Sheet) the one with the
-/// least memory, for two at a time must fit a small gateway.
+/// Argon2id cost: 7 MiB and 5 passes. Among the equally strong settings in OWASP's Password Storage Cheat Sheet this
+/// uses the least memory, since two concurrent hashes must fit a small gateway.
 const MEMORY_KIB: u32 = 7 << 10;
 const PASSES: u32 = 5;
 
-/// What a hash in the devices file may ask for at most: more would let one login take the gateway's memory or a core.
+/// Maximum Argon2 cost accepted in the devices file, so that one login cannot exhaust the gateway's memory or occupy a
+/// core.
 const MEMORY_KIB_MAX: u32 = 64 << 10;
 const PASSES_MAX: u32 = 10;
 const LANES_MAX: u32 = 4;
 
-/// The system has no randomness to give.
 #[derive(Debug, thiserror::Error)]
-#[error("the system gives no randomness (getrandom): check the kernel and the sandbox that this runs in")]
+#[error("cannot get random bytes from the system (getrandom); check the kernel and the sandbox of this process")]
 pub struct NoRandomness;
 
 fn random<const N: usize>() -> Result<[u8; N], NoRandomness> {
@@ -41,29 +41,30 @@ fn random<const N: usize>() -> Result<[u8; N], NoRandomness> {
     Ok(bytes)
 }
 
-/// A new token: 256 random bits.
+/// Generates a device token with 256 random bits.
 pub fn new_token() -> Result<String, NoRandomness> {
     Ok(format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<32>()?)))
 }
 
-/// A new password, for those that a program keeps: 144 random bits.
+/// Generates a password with 144 random bits, intended to be stored by a program.
 pub fn new_password() -> Result<String, NoRandomness> {
     Ok(URL_SAFE_NO_PAD.encode(random::<18>()?))
 }
 
-/// What is kept of a token. Its 256 bits need no slow hash: nobody can try them all.
+/// Returns the SHA-256 hash under which a token is stored. A fast hash suffices, because 256 random bits cannot be
+/// brute-forced.
 pub fn token_hash(token: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
     out.copy_from_slice(digest::digest(&digest::SHA256, token).as_ref());
     out
 }
 
-/// A hash in hexadecimal, as the devices file has it.
+/// Formats a hash in hexadecimal, as used in the devices file.
 pub fn hex(hash: &[u8; 32]) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Reads what [`hex`] writes.
+/// Parses a hash from 64 hexadecimal digits.
 pub fn from_hex(text: &str) -> Option<[u8; 32]> {
     let mut out = [0; 32];
     if text.len() != 64 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
@@ -75,7 +76,7 @@ pub fn from_hex(text: &str) -> Option<[u8; 32]> {
     Some(out)
 }
 
-/// Whether two hashes are equal, in a time that does not tell where they differ.
+/// Compares two hashes in constant time.
 pub fn same(a: &[u8; 32], b: &[u8; 32]) -> bool {
     a.ct_eq(b).into()
 }
@@ -85,24 +86,24 @@ fn hasher() -> Argon2<'static> {
     Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
 }
 
-/// The PHC string of `password` with a salt of its own. Takes tens of milliseconds.
+/// Hashes `password` with a random salt and returns the PHC string. Takes tens of milliseconds.
 pub fn password_hash(password: &[u8]) -> Result<String, NoRandomness> {
     let hash = hasher().hash_password_with_salt(password, &random::<16>()?).map_err(|_| NoRandomness)?;
     Ok(hash.to_string())
 }
 
-/// Whether `text` is a hash that this gateway can afford to check. The error says what is wrong.
+/// Checks that `text` is an Argon2id hash in PHC format whose cost is within the limits.
 pub fn check_password_hash(text: &str) -> Result<(), String> {
     let hash = PasswordHash::new(text)
-        .map_err(|_| "is no hash in PHC format ($argon2id$v=19$…); \"tidegate devices add\" makes one".to_owned())?;
+        .map_err(|_| "is not a hash in PHC format ($argon2id$v=19$…); \"tidegate devices add\" creates one".to_owned())?;
     if hash.algorithm.as_str() != "argon2id" || hash.hash.is_none() || hash.salt.is_none() {
-        return Err("is no Argon2id hash ($argon2id$…) with salt and hash; no other kind is taken".to_owned());
+        return Err("is not an Argon2id hash ($argon2id$…) with salt and hash; no other algorithm is supported".to_owned());
     }
-    let params = Params::try_from(&hash).map_err(|e| format!("has parameters that Argon2id does not take: {e}"))?;
+    let params = Params::try_from(&hash).map_err(|e| format!("has invalid Argon2id parameters: {e}"))?;
     if params.m_cost() > MEMORY_KIB_MAX || params.t_cost() > PASSES_MAX || params.p_cost() > LANES_MAX {
         return Err(format!(
-            "asks for m={},t={},p={}; at most m={MEMORY_KIB_MAX},t={PASSES_MAX},p={LANES_MAX} is taken, or a login \
-             would take this gateway's memory",
+            "has the cost m={},t={},p={}; use at most m={MEMORY_KIB_MAX},t={PASSES_MAX},p={LANES_MAX}, so that a \
+             login cannot exhaust the gateway's memory",
             params.m_cost(),
             params.t_cost(),
             params.p_cost()
@@ -111,24 +112,25 @@ pub fn check_password_hash(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A hash of nothing anybody knows, for users that do not exist.
+/// Hash of a random password, checked for unknown users so that their logins take the same time.
 static NOBODY: LazyLock<String> = LazyLock::new(|| {
     let secret = random::<32>().unwrap_or_default();
     password_hash(&secret).unwrap_or_default()
 });
 
-/// Whether `password` belongs to `stored` (a PHC string). Without one, because there is no such user, it takes as long
-/// and says no. Tens of milliseconds and megabytes: for a thread that may block, few at a time.
+/// Verifies `password` against the PHC string `stored`. Without a stored hash, takes the same time and returns `false`.
+///
+/// Needs tens of milliseconds and several megabytes, so run it on a blocking thread and limit concurrency.
 pub fn password_is(password: &[u8], stored: Option<&str>) -> bool {
     let hash = PasswordHash::new(stored.unwrap_or(&NOBODY));
     let right = hash.is_ok_and(|hash| hasher().verify_password(password, &hash).is_ok());
     right && stored.is_some()
 }
 
-/// Passwords that were right before, so that thousands of devices that come back at once need no new Argon2 each.
+/// Cache of verified passwords, so that thousands of reconnecting devices do not each need an Argon2 run.
 ///
-/// Keeps a keyed hash of (stored hash, password); the key is made at start and leaves nobody. A changed password has
-/// another stored hash, so nothing has to be taken out.
+/// Entries are HMACs of the stored hash and the password, under a key that is generated at startup and never leaves the
+/// process. A changed password has a different stored hash, so entries never need invalidation.
 #[derive(Debug)]
 pub struct Known {
     key: hmac::Key,
@@ -141,11 +143,11 @@ struct Kept {
     order: VecDeque<[u8; 32]>,
 }
 
-/// Most passwords remembered: all devices of a large site, in some 6 MB.
+/// Maximum number of cached passwords. Covers all devices of a large site in about 6 MB.
 const KNOWN_MAX: usize = 65_536;
 
 impl Known {
-    /// An empty one with a key of its own.
+    /// Creates an empty cache with a random HMAC key.
     pub fn new() -> Result<Self, NoRandomness> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &random::<32>()?);
         Ok(Self { key, kept: Mutex::default() })
@@ -153,7 +155,7 @@ impl Known {
 
     fn tag(&self, stored: &str, password: &[u8]) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
-        // A PHC string has no zero byte, so no two pairs run together.
+        // The zero byte separates the fields unambiguously, because a PHC string cannot contain one.
         context.update(stored.as_bytes());
         context.update(&[0]);
         context.update(password);
@@ -162,13 +164,14 @@ impl Known {
         out
     }
 
-    /// Whether this pair was right before. (The look-up's time tells nothing: nobody knows the key of the tags.)
+    /// Returns `true` if `password` was verified against `stored` before. The lookup time leaks nothing, because the
+    /// HMAC key is secret.
     pub fn has(&self, stored: &str, password: &[u8]) -> bool {
         let tag = self.tag(stored, password);
         self.kept.lock().unwrap_or_else(PoisonError::into_inner).tags.contains(&tag)
     }
 
-    /// Remembers a pair that was right.
+    /// Caches a verified password, evicting the oldest entry if the cache is full.
     pub fn add(&self, stored: &str, password: &[u8]) {
         let tag = self.tag(stored, password);
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);

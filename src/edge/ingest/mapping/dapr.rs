@@ -1,31 +1,30 @@
-//! What `[[mapping]]` says of events that programs publish by Dapr's calls. [pure]
+//! Applies `[[mapping]]` rules to events that apps publish through the Dapr API. [pure]
 //!
-//! Such an event is mapped as if it came on the topic `$dapr/<pubsub>/<topic>`. As with all topics that begin with `$` (MQTT 5.0
-//! §4.7.2) a filter must name that first level: `#` and `+/orders` are about devices. No client can publish there.
+//! Such an event is mapped as if it had arrived on the topic `$dapr/<pubsub>/<topic>`. As with all `$` topics (MQTT 5.0
+//! §4.7.2), a filter must name that first level, so `#` and `+/orders` match only device messages. MQTT clients cannot
+//! publish to these topics.
 
 use super::{Mapper, Sender};
 use tidegate_config::edge::Payload;
 
-/// What such topics begin with.
+/// Prefix of the virtual topics under which Dapr events are mapped.
 pub const PREFIX: &str = "$dapr/";
 
-/// What the mappings say of an event; `None`: nothing.
+/// The values that a mapping sets for a Dapr event. `None` means that the mapping leaves the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mapped {
-    /// The lane; without one it is chosen by the event's type.
+    /// The target lane. If `None`, the lane is chosen by the event's type.
     pub lane: Option<String>,
-    /// `type`.
     pub ty: Option<String>,
-    /// `subject`.
     pub subject: Option<String>,
-    /// Whether the body is a CloudEvent whatever its content type says.
+    /// Whether the body is parsed as a CloudEvent regardless of its content type.
     pub is_cloudevent: bool,
-    /// `datacontenttype`.
     pub content_type: Option<String>,
 }
 
 impl Mapper {
-    /// What becomes of an event that `sender` publishes to Dapr's topic `topic`. `None`: a mapping keeps it from the cloud.
+    /// Maps an event that `sender` publishes to the Dapr topic `topic`. Returns `None` if a mapping keeps the topic
+    /// local.
     pub fn dapr(&self, pubsub: &str, topic: &str, sender: Sender<'_>) -> Option<Mapped> {
         let topic = format!("{PREFIX}{pubsub}/{topic}");
         let Some(rule) = self.rules.iter().find(|rule| rule.dapr && rule.filter.matches(&topic)) else {
@@ -43,7 +42,7 @@ impl Mapper {
     }
 }
 
-/// The topic as its program calls it.
+/// Strips the `$dapr/<pubsub>/` prefix, which leaves the topic name that the app used.
 pub(super) fn own_name(topic: &str) -> &str {
     topic.strip_prefix(PREFIX).and_then(|rest| rest.split_once('/')).map_or(topic, |(_, own)| own)
 }

@@ -1,22 +1,22 @@
-//! Topic filters as a mapping has them: levels may be named. [pure]
+//! Matches topics against the filters of mappings, in which wildcard levels may have names. [pure]
 
-/// One level of a filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Level {
     Exactly(Box<str>),
     Any,
 }
 
-/// A topic filter (MQTT 5.0 §4.7.1) of which `{name}` levels match like `+`. Made once, matched without allocating.
+/// A topic filter (MQTT 5.0 §4.7.1) in which a `{name}` level matches like `+`. Parsed once, and matched without
+/// allocating.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
     levels: Box<[Level]>,
-    /// Ends with `#`: takes the level before it and everything below.
+    /// Whether the filter ends with `#`, which matches the parent level and everything below it.
     rest: bool,
 }
 
 impl Filter {
-    /// Prepares `filter`, which the configuration has checked.
+    /// Parses `filter`, which must already have passed configuration validation.
     pub fn new(filter: &str) -> Self {
         let (levels, rest) = match filter.strip_suffix('#') {
             Some(levels) => (levels.strip_suffix('/'), true),
@@ -30,7 +30,8 @@ impl Filter {
         Self { levels: levels.map(|l| l.split('/').map(level).collect()).unwrap_or_default(), rest }
     }
 
-    /// Whether `topic` matches. (That wildcards do not match `$…`, §4.7.2, is the caller's: no such topic comes here.)
+    /// Returns `true` if `topic` matches. The caller is responsible for the rule that wildcards do not match `$` topics
+    /// (§4.7.2).
     pub fn matches(&self, topic: &str) -> bool {
         let mut given = topic.split('/');
         for level in &self.levels {
@@ -45,12 +46,12 @@ impl Filter {
     }
 }
 
-/// The name in `{name}`.
+/// Returns the name inside a `{name}` level, or `None` for any other level.
 pub fn name_of(level: &str) -> Option<&str> {
     level.strip_prefix('{')?.strip_suffix('}')
 }
 
-/// At which level, from 0, `filter` has `{name}`.
+/// Returns the zero-based position of the level `{name}` in `filter`.
 pub fn level_named(filter: &str, name: &str) -> Option<usize> {
     filter.split('/').position(|level| name_of(level) == Some(name))
 }
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// MQTT 5.0 §4.7.1, word for word.
+    /// Literal implementation of MQTT 5.0 §4.7.1.
     fn by_definition(filter: &[&str], topic: &[&str]) -> bool {
         match (filter, topic) {
             (["#"], _) => true,

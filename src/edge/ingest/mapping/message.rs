@@ -1,12 +1,13 @@
-//! A message as an event: CloudEvents' MQTT protocol binding 1.0.2, else what the route says. [pure]
+//! Converts an MQTT message into an event, following the CloudEvents MQTT binding 1.0.2 or else the message's
+//! route. [pure]
 //!
 //! | message | event |
 //! |---|---|
-//! | content type `application/cloudevents+json` (5.0), or the mapping says so | the payload: structured mode (binding §3.2) |
-//! | user property `specversion` (5.0) | user properties are attributes, the payload is data: binary mode (§3.1) |
-//! | any other | type and subject of the route, the payload is data |
+//! | content type `application/cloudevents+json` (5.0), or set by the mapping | the payload, in structured mode (binding §3.2) |
+//! | user property `specversion` (5.0) | binary mode (§3.1): user properties are attributes, the payload is data |
+//! | any other | type and subject come from the route, the payload is data |
 //!
-//! User properties of a message without `specversion` are for local subscribers and no part of the event.
+//! Without `specversion`, user properties are passed to local subscribers only and are not part of the event.
 
 use bytes::Bytes;
 
@@ -17,47 +18,46 @@ use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, Timesta
 use tidegate_config::edge::Payload;
 use tidegate_mqtt::packet::Reason;
 
-/// Extension attribute with the topic that a message came on.
+/// Name of the extension attribute that holds the MQTT topic of the original message.
 pub const TOPIC_EXTENSION: &str = "mqtttopic";
 
-/// The media types of structured mode all begin so (binding §3).
+/// Common prefix of the structured-mode media types (binding §3).
 const STRUCTURED: &str = "application/cloudevents";
 
-/// What of a message becomes an event.
+/// The parts of an MQTT message from which an event is built.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageView<'a> {
-    /// Topic name.
     pub topic: &'a str,
-    /// Application message.
     pub payload: &'a Bytes,
-    /// Content type (5.0).
+    /// The Content Type property (MQTT 5.0 only).
     pub content_type: Option<&'a str>,
-    /// User properties (5.0).
+    /// The user properties (MQTT 5.0 only).
     pub user: &'a [(String, String)],
 }
 
-/// Where an event's id comes from if the message does not bring one.
+/// The event ID to use if the message does not carry its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Id {
-    /// Made for this event; a message that is sent again is another event.
+    /// A random ID. A retransmitted message becomes a separate event.
     Ours(String),
-    /// The same for the same message sent again: the outbox takes it once within `outbox.dedup_window`.
+    /// An ID that stays the same on retransmission, so that the outbox deduplicates the event within
+    /// `outbox.dedup_window`.
     Name(String),
 }
 
-/// Why a message cannot be an event.
+/// The reason why an MQTT message cannot become an event.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
-    /// Its topic, whatever the payload.
+    /// The topic cannot be used for an event, regardless of the payload.
     #[error("{0}")]
     Topic(String),
-    /// What it says of itself is not right.
+    /// The payload or the message properties are invalid.
     #[error("{0}")]
     Content(Refusal),
 }
 
 impl Unfit {
-    /// The code for a sender that can be told (MQTT 5.0 §3.4.2.1).
+    /// Returns the reason code for an MQTT 5.0 PUBACK or PUBREC (§3.4.2.1).
     pub fn reason(&self) -> Reason {
         match self {
             Self::Topic(_) => Reason::TOPIC_NAME_INVALID,
@@ -66,21 +66,22 @@ impl Unfit {
     }
 }
 
-/// `source` of events from `client` (a client id or a bridge's name) unless they bring one; made once per connection.
-/// The error is a sentence for the sender.
+/// Builds the default event `source` for `client`, which is a client ID or a bridge's name. Called once per connection.
+///
+/// The error is a message for the sender.
 pub fn source(node: &str, client: &str) -> Result<String, String> {
     let source = format!("/nodes/{node}/mqtt/{}", percent_encoding::utf8_percent_encode(client, SEGMENT));
     if source.len() > ATTRIBUTE_BYTES_MAX {
         let bytes = source.len();
         return Err(format!(
-            "the client id makes an event's source of {bytes} bytes; at most {ATTRIBUTE_BYTES_MAX} are taken: choose a \
+            "the client id results in an event source of {bytes} bytes, the limit is {ATTRIBUTE_BYTES_MAX}; choose a \
              shorter client id"
         ));
     }
     Ok(source)
 }
 
-/// The event of a message that `route` sends upstream. `source` is [`source`]'s.
+/// Builds the event for a message that `route` forwards upstream. `source` is the result of [`source`].
 pub fn event(
     route: Upstream<'_>,
     message: MessageView<'_>,
@@ -96,11 +97,11 @@ pub fn event(
         return plain(route, message, content_type, source, now, id);
     }
     let context = Context {
-        node: String::new(), // only for a source that is not given
+        node: String::new(), // unused, because `source` is always set
         device: None,
         subject: Some(route.subject),
         source: Some(source.to_owned()),
-        // A CloudEvent in JSON must name its type; in binary mode the topic may stand in for it.
+        // A structured CloudEvent must have its own type. In binary mode the route can supply one.
         ty: (!structured).then_some(route.ty),
         now,
         max_events: 1,
@@ -132,13 +133,13 @@ fn check_topic(topic: &str) -> Result<(), Unfit> {
     if topic.len() > ATTRIBUTE_BYTES_MAX {
         let bytes = topic.len();
         return Err(Unfit::Topic(format!(
-            "the topic has {bytes} bytes; an event takes at most {ATTRIBUTE_BYTES_MAX}: use a shorter one, or map it \
-             with upstream = false"
+            "the topic has {bytes} bytes, the limit for events is {ATTRIBUTE_BYTES_MAX}; use a shorter topic, or map \
+             it with upstream = false"
         )));
     }
     if topic.chars().any(char::is_control) {
         return Err(Unfit::Topic(format!(
-            "the topic {topic:?} has a control character, which no attribute of a CloudEvent may have"
+            "the topic {topic:?} has a control character, which CloudEvents attributes do not allow"
         )));
     }
     Ok(())
@@ -167,12 +168,12 @@ fn plain(
         extensions: vec![(TOPIC_EXTENSION.to_owned(), topic.to_owned())],
         data: message.payload.clone(),
     };
-    // Everything but a 5.0 message's content type comes from the topic.
+    // Only the content type comes from the message, so any other validation error is due to the topic.
     event.check().map_err(|reason| match event.datacontenttype.as_deref() {
         Some(t) if t.len() > ATTRIBUTE_BYTES_MAX || t.chars().any(char::is_control) => {
             Unfit::Content(Refusal::new(Kind::InvalidEvent, reason))
         }
-        _ => Unfit::Topic(format!("the topic {topic:?} makes no event: {reason}; correct its [[mapping]]")),
+        _ => Unfit::Topic(format!("the topic {topic:?} does not map to a valid event: {reason}; correct its [[mapping]]")),
     })?;
     Ok(event)
 }
@@ -181,7 +182,8 @@ fn is_structured(content_type: &str) -> bool {
     content_type.get(..STRUCTURED.len()).is_some_and(|start| start.eq_ignore_ascii_case(STRUCTURED))
 }
 
-/// Structured mode. A mapping's word counts only where the message does not name another event format.
+/// Decodes a structured-mode payload as JSON. Fails if the content type names another event format, even if the mapping
+/// says JSON.
 fn of_json(context: &Context, content_type: Option<&str>, payload: &Bytes) -> Result<Event, Refusal> {
     if let Some(named) = content_type.filter(|t| is_structured(t)) {
         let essence = named.split(';').next().unwrap_or_default().trim();
@@ -189,18 +191,18 @@ fn of_json(context: &Context, content_type: Option<&str>, payload: &Bytes) -> Re
             return Err(Refusal::new(
                 Kind::UnsupportedMediaType,
                 format!(
-                    "content type {named:?} is not taken; send one CloudEvent as application/cloudevents+json, or its \
-                     attributes as user properties"
+                    "content type {named:?} is not supported; send one CloudEvent as application/cloudevents+json, \
+                     or its attributes as user properties"
                 ),
             ));
         }
     }
     let Decoded { events, .. } = decode::decode(Format::Structured, context, payload)?;
-    let none = || Refusal::new(Kind::MalformedBody, "the payload holds no event");
+    let none = || Refusal::new(Kind::MalformedBody, "the payload contains no event");
     events.into_iter().next().ok_or_else(none)
 }
 
-/// The topic is a fact: it replaces what the sender may have put there.
+/// Sets the `mqtttopic` attribute to the actual topic, replacing any value that the sender supplied.
 fn name_topic(event: &mut Event, topic: &str) -> Result<(), Unfit> {
     event.extensions.retain(|(name, _)| name != TOPIC_EXTENSION);
     if event.extensions.len() == EXTENSIONS_MAX {

@@ -1,4 +1,4 @@
-//! What becomes of a message on a topic: its lane, type and subject, and the event made of it. [pure]
+//! Maps a message's topic to a lane, an event type and a subject, and builds the event. [pure]
 //!
 //! ```text
 //! topic ─► the first [[mapping]] that matches ─► local, or upstream: lane, type, subject …
@@ -6,8 +6,9 @@
 //!            devices/{device}/{rest…}   type = the rest with "." for "/", subject = the device
 //!            any other topic            type = mqtt.message, subject = the device that sent it, else the topic
 //! ```
-//! Topics that begin with `$` never go upstream: they are a broker's own. What comes by Dapr's calls is mapped as if it came on
-//! `$dapr/…`, by rules that name that level ([`dapr`]).
+//!
+//! Topics that start with `$` are reserved for the broker and are never forwarded upstream. Events from Dapr calls are
+//! mapped as if they had arrived on `$dapr/…`, by rules that name that level (see [`dapr`]).
 
 pub mod dapr;
 mod filter;
@@ -20,47 +21,47 @@ use filter::{Filter, level_named};
 use template::{Template, dotted};
 use tidegate_config::edge::{Lane, Mapping, Payload, Unmapped};
 
-/// Type of an event whose topic and mapping name none.
+/// Default event type, used if neither the topic nor its mapping gives one.
 pub const TYPE_DEFAULT: &str = "mqtt.message";
 
-/// Who a message is from.
+/// The identity and client that sent a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sender<'a> {
-    /// Name of its identity; empty: nobody knows.
+    /// Name of the authenticated device, or empty for an anonymous sender.
     pub device: &'a str,
-    /// The client id of an MQTT client, the name of a bridge.
+    /// The MQTT client ID, or the name of the bridge.
     pub client: &'a str,
 }
 
-/// Where a message goes besides our own subscribers.
+/// Whether a message is forwarded upstream, in addition to being delivered to local subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route<'m> {
-    /// Nowhere.
+    /// The message goes to local subscribers only.
     Local,
-    /// To Pulsar.
+    /// The message also becomes an event for Pulsar.
     Upstream(Upstream<'m>),
 }
 
-/// What topic and sender say of the event.
+/// The lane and default event attributes that follow from a message's topic and sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upstream<'m> {
-    /// The lane; `None`: by the event's type. See [`Router::choose`](crate::ingest::Router::choose).
+    /// The target lane, or `None` to choose it by event type. See [`Router::choose`](crate::ingest::Router::choose).
     pub lane: Option<&'m str>,
-    /// `type`, unless the message has one.
+    /// Default `type` if the message has none.
     pub ty: String,
-    /// `subject`, unless the message has one.
+    /// Default `subject` if the message has none.
     pub subject: String,
-    /// `datacontenttype`, unless the message has one.
+    /// Default `datacontenttype` if the message has none.
     pub content_type: Option<&'m str>,
-    /// What the payload is.
+    /// Whether the payload is plain data or a structured CloudEvent.
     pub payload: Payload,
 }
 
-/// All mappings, prepared. One per process.
+/// The compiled `[[mapping]]` rules and lane topic filters of the configuration.
 #[derive(Clone, Debug)]
 pub struct Mapper {
     rules: Vec<Rule>,
-    /// The lanes that name topics, in the configuration's order.
+    /// The lanes that have `mqtt` topic filters, in configuration order.
     lanes: Vec<(Vec<Filter>, Box<str>)>,
     unmapped: Unmapped,
 }
@@ -68,9 +69,9 @@ pub struct Mapper {
 #[derive(Clone, Debug)]
 struct Rule {
     filter: Filter,
-    /// For what comes by Dapr's calls, and for nothing else.
+    /// Whether the rule is for Dapr calls instead of MQTT messages.
     dapr: bool,
-    /// `None`: for local subscribers only.
+    /// The event attributes to apply, or `None` if matching messages stay local.
     target: Option<Target>,
 }
 
@@ -98,7 +99,7 @@ impl Target {
 }
 
 impl Mapper {
-    /// Prepares what the configuration says and has checked.
+    /// Compiles mappings and lane filters that have passed configuration validation.
     pub fn new(mappings: &[Mapping], lanes: &[Lane], unmapped: Unmapped) -> Self {
         let rule = |m: &Mapping| Rule {
             filter: Filter::new(&m.topic),
@@ -113,7 +114,7 @@ impl Mapper {
         }
     }
 
-    /// Where a message on `topic` goes. A topic is a few comparisons per mapping; the first that matches counts.
+    /// Returns the route for a message on `topic`. The first matching mapping wins, and each costs a few comparisons.
     pub fn route(&self, topic: &str, sender: Sender<'_>) -> Route<'_> {
         if topic.starts_with('$') {
             return Route::Local;
@@ -131,7 +132,8 @@ impl Mapper {
         })
     }
 
-    /// A lane that names the topic wants it, whatever `unmapped` says of the others.
+    /// Routes a topic that no mapping matches. A lane whose `mqtt` filter matches receives it regardless of
+    /// `mqtt.unmapped`.
     fn unmapped(&self, topic: &str, sender: Sender<'_>) -> Route<'_> {
         let lane = self.lane_of(topic);
         if lane.is_none() && self.unmapped == Unmapped::Local {
@@ -155,7 +157,7 @@ fn sender_or_topic(sender: Sender<'_>, topic: &str) -> String {
     if sender.device.is_empty() { topic.to_owned() } else { sender.device.to_owned() }
 }
 
-/// The parts of `devices/{device}` and `devices/{device}/{rest…}`, none of them empty.
+/// Splits `devices/{device}` or `devices/{device}/{rest…}` into its non-empty parts.
 fn device_of(topic: &str) -> Option<(&str, Option<&str>)> {
     let below = topic.strip_prefix("devices/")?;
     let (device, rest) = below.split_once('/').map_or((below, None), |(device, rest)| (device, Some(rest)));

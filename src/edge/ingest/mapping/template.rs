@@ -1,4 +1,4 @@
-//! Texts with `{names}` that a topic and its sender fill in. [pure]
+//! Expands the `{name}` placeholders in mapping templates from a message's topic and sender. [pure]
 
 use super::filter::level_named;
 use super::{Sender, dapr};
@@ -6,20 +6,20 @@ use super::{Sender, dapr};
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
     Text(Box<str>),
-    /// A level of the topic, from 0.
+    /// The topic level at this zero-based position.
     Level(usize),
-    /// The whole topic, with `.` for `/`.
+    /// The whole topic, with each `/` replaced by `.`.
     Topic,
     Client,
 }
 
-/// A template, taken apart once.
+/// A template that has been parsed into literal text and placeholders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template(Box<[Part]>);
 
 impl Template {
-    /// Takes `text` apart for topics that `filter` matches. The configuration has checked both; what is no
-    /// name of the filter stands for itself.
+    /// Parses `text` for topics that match `filter`. Both must have passed configuration validation, and unknown
+    /// placeholders stay literal.
     pub fn new(text: &str, filter: &str) -> Self {
         let mut parts = Vec::new();
         let mut rest = text;
@@ -41,7 +41,7 @@ impl Template {
         Self(parts.into())
     }
 
-    /// The text for one message.
+    /// Expands the template for one message.
     pub fn fill(&self, topic: &str, sender: Sender<'_>) -> String {
         let mut out = String::new();
         for part in &self.0 {
@@ -56,7 +56,7 @@ impl Template {
     }
 }
 
-/// `levels` with `.` for `/`.
+/// Returns `levels` with each `/` replaced by `.`.
 pub fn dotted(levels: &str) -> String {
     let mut out = String::new();
     push_dotted(&mut out, levels);
@@ -73,7 +73,7 @@ fn push_dotted(out: &mut String, levels: &str) {
     }
 }
 
-/// Text before the first `{name}`, the name, and what follows.
+/// Splits `text` at the first `{name}` into the text before it, the name, and the text after it.
 fn next_name(text: &str) -> Option<(&str, &str, &str)> {
     let (before, rest) = text.split_once('{')?;
     let (name, after) = rest.split_once('}')?;

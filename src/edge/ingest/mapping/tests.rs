@@ -1,4 +1,4 @@
-//! Routes and events as an operator and a sender expect them.
+//! Tests how mappings route MQTT messages and turn them into events.
 
 use bytes::Bytes;
 
@@ -171,11 +171,11 @@ fn structured_mode_takes_the_payload_as_the_event() {
     let event = sent("devices/a/t", EVENT).typed("application/CloudEvents+json; charset=utf-8").event();
     assert_eq!((event.id.as_str(), event.ty.as_str(), &event.data[..]), ("9", "z", &br#"{"v":1}"#[..]));
     assert_eq!((event.subject.as_deref(), topic_of(&event)), (Some("a"), Some("devices/a/t")));
-    // 3.1.1 has no content type: the mapping says it.
+    // MQTT 3.1.1 has no content type, so the mapping specifies it.
     let says = Mapping { payload: Payload::CloudEvents, ..mapping("#") };
     let mapper = Mapper::new(&[says], &[lane("telemetry", &[])], Unmapped::Local);
     assert_eq!(sent("x", EVENT).through(&mapper).unwrap().id, "9");
-    // Without the mapping it is data like any other.
+    // Without the mapping, the payload is treated as plain data.
     assert_eq!(sent("x", EVENT).event().id, "id-1");
     let nameless = r#"{"specversion":"1.0","source":"urn:y","type":"z"}"#;
     assert_eq!(sent("x", nameless).through(&mapper).unwrap().id, "id-1");

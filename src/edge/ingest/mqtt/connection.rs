@@ -1,9 +1,10 @@
-//! One client: one task that chooses what is next and applies it. It never waits while it holds the broker's lock, and holds
-//! no buffer while it is idle.
+//! Runs one task per MQTT client, which repeatedly selects the next input and applies it.
+//!
+//! The task never awaits while it holds the broker's lock, and holds no buffers while it is idle.
 //!
 //! ```text
-//! socket ─► reading ─► broker (one lock per read) ─► flights ─► outbox ─► broker ─► output ─► socket
-//!                                                                 journal ───────────┘ (answers wait for both)
+//! socket ─► reading ─► broker (one lock per read) ─► appends ─► outbox ─► broker ─► output ─► socket
+//!                                                                 journal ───────────┘ (replies wait for both)
 //! ```
 
 mod answers;
@@ -45,10 +46,10 @@ use results::{Results, Settled};
 use tidegate_mqtt::packet::{Decoder, PacketId, Reason};
 use tidegate_storage::journal::{JournalError, Position};
 
-/// Serves one client until either side ends it.
+/// Serves one MQTT client until either side closes the connection.
 pub async fn serve(shared: Arc<Shared>, kind: Kind, stream: TcpStream, peer: SocketAddr) {
     let _open = shared.counters.open(kind);
-    // Boxed, so that what only the beginning needs does not stay for as long as the client does.
+    // Boxed, so that the handshake's state is freed instead of living as long as the connection.
     if let Some(connection) = Box::pin(opening::open(shared, kind, stream, peer)).await {
         connection.run().await;
     }
@@ -59,54 +60,54 @@ struct Connection {
     seat: Seat,
     stream: Transport,
     decoder: Decoder,
-    /// The client wants reason strings.
+    /// Whether the client accepts reason strings (Request Problem Information).
     explains: bool,
     identity: Identity,
-    /// Its place among the client's connections, until the end begins.
+    /// Counts toward the device's connection limit until the connection starts closing.
     guard: Option<ConnectionGuard>,
     revoked: Pin<Box<WaitForCancellationFutureOwned>>,
     origin: Origin,
-    /// Longest silence of the client.
+    /// Keep-alive timeout: 1.5 times the client's keep-alive interval, or `None` if disabled.
     silence_max: Option<Duration>,
-    /// When the client was heard last.
+    /// Time of the last read from the client.
     heard: Instant,
-    /// The beginning of a packet.
+    /// Bytes that have been read but not decoded yet, usually a partial packet.
     input: BytesMut,
     input_lease: Option<Lease>,
-    /// When that packet began, or it was we who did not listen.
+    /// Start of the timeout for a large partial packet. Reset if the delay was caused by our own backpressure.
     packet_since: Option<Instant>,
     paused: Option<Box<Paused>>,
-    /// There are more whole packets in `input`, perhaps.
+    /// Whether `input` may still contain complete packets.
     undecoded: bool,
     flights: Flights,
     results: Results,
-    /// The share of the memory for messages that are not answered yet. They wait for the answers to those before them, whatever
-    /// becomes of them.
+    /// Memory reserved for unacknowledged messages. Whatever their outcome, they wait until earlier messages are
+    /// acknowledged.
     unanswered: Lease,
-    /// There is no memory for more of them.
+    /// Set when there is no memory for more unacknowledged messages, which pauses reading.
     is_crowded: bool,
     output: Output,
-    /// Answers promise what the journal has up to here.
+    /// Journal position that must be durable before further replies are sent.
     promised: Option<Position>,
     durable: Option<Durable>,
-    /// The journal has more to write than it should: what makes records waits.
+    /// Set while the journal is backlogged. Packets that create journal records wait for this future.
     room: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    /// Why messages were refused, for their answers.
+    /// Reason strings for rejected messages, to be attached to their acknowledgments.
     refused: Vec<(PacketId, String)>,
-    /// The broker may have something for the client.
+    /// Whether the broker may have packets for this client.
     wanting: bool,
-    /// Something was delivered after what was last taken in.
+    /// Set after a delivery and cleared after input is processed, so that the two alternate.
     delivered: bool,
     timer: Pin<Box<Sleep>>,
     final_read: Option<Box<FinalRead>>,
     end: Option<Box<End>>,
-    /// Nothing more can be written to the client. What it has sent is still read.
+    /// Set when writing to the client is no longer possible. Data that it has already sent is still read.
     gone: bool,
 }
 
 type Durable = Pin<Box<dyn Future<Output = Result<(), JournalError>> + Send>>;
 
-/// What is next.
+/// The next input for the connection task to process.
 enum Input {
     Said(Said),
     Revoked,
@@ -117,7 +118,7 @@ enum Input {
     Deliver,
     Turn,
     Read(io::Result<usize>),
-    /// The final read is over.
+    /// The final read has finished.
     CaughtUp,
     Timer,
 }
@@ -128,14 +129,14 @@ impl Connection {
             let input = std::future::poll_fn(|cx| self.choose(cx)).await;
             self.apply(input);
             if self.paused.is_some() || self.undecoded || self.wanting && !self.output.is_starved() {
-                // It had its turn.
+                // Yield, so that a busy client does not starve the others.
                 tokio::task::yield_now().await;
             }
         }
         ending::close(self).await;
     }
 
-    /// Only chooses: whatever is not chosen is still there the next time.
+    /// Selects the next input without applying it. Inputs that are not selected stay pending.
     fn choose(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
         if let Poll::Ready(said) = self.seat.signal().poll(cx) {
             return Poll::Ready(Input::Said(said));
@@ -160,8 +161,8 @@ impl Connection {
                 return Poll::Ready(Input::Written(written));
             }
         }
-        // By turns with what the client says: while messages keep coming its acknowledgements would stay unread, and messages
-        // that it has long taken would fill its queue until others are dropped.
+        // Alternate between delivering and reading. Otherwise a steady flow of deliveries would leave the client's
+        // acknowledgments unread, and already received messages would fill its queue until others are dropped.
         let deliver = self.wanting && !self.output.is_starved() && self.is_served() && self.output.has_room();
         if deliver && !self.delivered {
             return Poll::Ready(Input::Deliver);
@@ -209,20 +210,22 @@ impl Connection {
         result
     }
 
-    /// Whether there is somebody to deliver to.
+    /// Returns `true` if messages can still be delivered to the client.
     fn is_served(&self) -> bool {
         self.end.is_none() && !self.gone
     }
 
-    /// Back-pressure: while what was read is not taken in, nothing more is read.
+    /// Returns `true` if the socket may be read. This is the backpressure: reading stops until earlier input has been
+    /// processed.
     fn may_read(&self) -> bool {
         self.end.is_none() && self.paused.is_none() && !self.undecoded && self.has_room()
     }
 
-    /// Whether what was read can be taken in further.
+    /// Returns `true` if buffered input can be processed now.
     fn may_go_on(&self) -> bool {
         let due = match &self.paused {
-            // The session is kept until the outbox has its last messages: those of the next connection must not overtake them.
+            // Delay DISCONNECT until the outbox has the last messages, so that those of the next connection cannot
+            // overtake them.
             Some(paused) if paused.is_at_disconnect() => self.flights.are_handed_over(),
             Some(paused) => paused.until <= Instant::now(),
             None => self.undecoded,
@@ -240,23 +243,23 @@ impl Connection {
             Input::Said(Said { wake, end, successor }) => {
                 self.wanting |= wake;
                 match end {
-                    // The broker takes nothing more from this connection.
+                    // After a takeover the broker accepts nothing more from this connection, so skip the final read.
                     Some(reason @ Reason::SESSION_TAKEN_OVER) => self.end(reason, ""),
                     None if !successor => {}
                     end => self.read_finally(end),
                 }
             }
-            Input::Revoked => self.end(Reason::ADMINISTRATIVE_ACTION, "the credential or its rights were changed"),
+            Input::Revoked => self.end(Reason::ADMINISTRATIVE_ACTION, "the credential or its permissions were changed"),
             Input::Landed(landed) => self.landed(landed),
             Input::Settled(settled) => self.settled(settled),
             Input::Durable(Ok(())) => self.output.release(self.seat.journal().durable_now()),
-            // What was promised is not on disk, and nobody knows when it will be.
+            // The journal records that the deferred replies confirm are not durable, and may never be.
             Input::Durable(Err(e)) => {
                 self.output.give_up_held();
                 self.end(Reason::IMPLEMENTATION_SPECIFIC, &e.to_string());
             }
             Input::Written(Ok(())) => {}
-            // The client may have closed right behind its last messages. They are read, and then the end of the stream.
+            // The client may have closed right after its last messages, so keep reading until the end of the stream.
             Input::Written(Err(_)) => self.gone = true,
             Input::Deliver => self.deliver(),
             Input::Turn => {
@@ -303,16 +306,16 @@ impl Connection {
 
     fn timer(&mut self) {
         let now = Instant::now();
-        // Until there is a deadline again that is nearer.
+        // Park the timer until there is an earlier deadline.
         self.timer.as_mut().reset(now + TIMER_IDLE);
         if self.output.deadline().is_some_and(|at| at <= now) {
-            tracing::debug!("connection cut: the client does not read");
+            tracing::debug!("closing the connection because the client is not reading");
             self.gone = true;
             return self.read_finally(Some(Reason::UNSPECIFIED));
         }
         if self.packet_due().is_some_and(|due| due <= now) {
             if self.may_read() {
-                return self.end(Reason::QUOTA_EXCEEDED, "a packet came too slowly");
+                return self.end(Reason::QUOTA_EXCEEDED, "a packet arrived too slowly");
             }
             self.packet_since = Some(now);
         }
@@ -320,14 +323,14 @@ impl Connection {
             && self.heard + max <= now
         {
             if self.may_read() && self.stream.received() == 0 {
-                self.end(Reason::KEEP_ALIVE_TIMEOUT, "nothing was heard for one and a half keep-alives");
+                self.end(Reason::KEEP_ALIVE_TIMEOUT, "no packet received within 1.5 times the keep-alive interval");
             } else {
-                // It is we who do not listen.
+                // The silence is due to our own backpressure, so restart the keep-alive timer.
                 self.heard = now;
             }
         }
     }
 }
 
-/// Where the timer stands while there is nothing to wait for.
+/// Timer duration while the connection has no deadline.
 const TIMER_IDLE: Duration = Duration::from_secs(86_400);

@@ -1,4 +1,7 @@
-//! The broker for all: behind a lock that is never held across an await, with its journal and whom to wake.
+//! Shares the broker between tasks: guards it with a lock, writes its records to the journal, and wakes the affected
+//! connections.
+//!
+//! The lock is never held across an await.
 
 mod collector;
 mod commands;
@@ -30,69 +33,69 @@ pub use collector::Collector;
 pub use seat::{Seat, Turn};
 pub use tasks::Work;
 
-/// Wills that wait to go upstream. When a whole site loses its power they
-/// come all at once; beyond this they are given up and counted.
+/// Maximum number of wills queued for forwarding upstream. A site-wide power cut publishes all wills together, and
+/// those beyond this limit are dropped and logged.
 const PUBLISHED_MAX: usize = 10_240;
 
-/// The same in bytes: more than all connections' wills have where these are of usual size, up to a kilobyte and a half.
+/// Maximum total size of queued wills, in bytes. Enough for all connections with typical wills of up to 1.5 KB.
 pub(super) const PUBLISHED_BYTES_MAX: u64 = 16 << 20;
 
-/// Closing waits so long for the disk at most.
+/// Maximum time to wait for the journal to flush during shutdown.
 const CLOSE_MAX: Duration = Duration::from_secs(10);
 
-/// The broker, shared. Cheap to clone.
+/// A thread-safe handle to the MQTT broker and its session store. Cheap to clone.
 #[derive(Clone)]
 pub struct Hub(Arc<Inner>);
 
 struct Inner {
-    /// Told of wills that were not published.
+    /// Records wills that were withheld for lack of permission.
     gate: Gate,
     state: Mutex<State>,
     shelf: Shelf,
     next_connection: AtomicU64,
-    /// The next deadline came nearer.
+    /// Wakes the timer task when the broker's next deadline moves earlier.
     sooner: Notify,
     published: mpsc::Sender<(LastWill, Lease)>,
-    /// See [`PUBLISHED_BYTES_MAX`].
+    /// Memory budget for queued wills, limited to [`QUEUED_WILL_BYTES_MAX`].
     published_bytes: Budget,
-    /// Until the tasks are started.
+    /// Receiving end of the will queue, held here until the background tasks start.
     unstored: Mutex<Option<mpsc::Receiver<(LastWill, Lease)>>>,
 }
 
 struct State {
     broker: Broker,
     open: HashMap<ConnectionId, Arc<Signal>>,
-    /// What the tick task sleeps until.
+    /// The deadline for which the timer task is currently sleeping.
     armed: Option<Millis>,
 }
 
-/// What is left to do for the connection that took the turn.
+/// The work that a connection must do after a call into the broker.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// The replies may leave once this is on disk.
+    /// Journal position that must be durable before the replies are sent.
     pub after: Option<Position>,
-    /// See [`Reaction::replies`].
+    /// Packets to send on this connection, in order.
     pub replies: Vec<Packet>,
-    /// See [`Reaction::denied`].
+    /// Actions that this connection was denied, for the audit log.
     pub denied: Vec<Denied>,
-    /// See [`Reaction::words`].
+    /// Reason strings for negative acknowledgments, by packet ID.
     pub words: Vec<(PacketId, &'static str)>,
-    /// See [`Reaction::needs`].
+    /// Size in bytes of the next outgoing message, if it did not fit into the allowance.
     pub needs: Option<usize>,
-    /// See [`Reaction::later`].
+    /// Set if output is held back until the queues shrink, so that the connection must poll again after a delay.
     pub later: bool,
-    /// See [`Reaction::close`].
+    /// Reason for closing the connection after the replies, if the broker requests that.
     pub close: Option<(Reason, &'static str)>,
-    /// Something waits to be taken.
+    /// Whether the broker has packets for this connection to fetch.
     pub wake: bool,
-    /// See [`Broker::unanswered`].
+    /// Number of messages from this connection that are not acknowledged yet.
     pub unanswered: usize,
-    /// The journal did not take what the replies promise: they must not be sent.
+    /// Set if the journal rejected the records behind the replies. The replies must then not be sent.
     pub unkept: Option<AppendError>,
 }
 
 impl Hub {
-    /// For a broker that has been restored from `shelf`, which keeps what changes from now on.
+    /// Wraps a broker that has been restored from `shelf`, which also records all further changes.
     fn new(broker: Broker, shelf: Shelf, gate: Gate) -> Self {
         let (published, unstored) = mpsc::channel(PUBLISHED_MAX);
         let state = State { broker, open: HashMap::new(), armed: None };
@@ -112,13 +115,14 @@ impl Hub {
             let days = away_ms / 86_400_000;
             tracing::warn!(
                 days,
-                "by its clock the gateway was off for so many days; it does not count for MQTT sessions, for the clock may be wrong"
+                "the system clock indicates an implausibly long downtime; ignoring it for MQTT session expiry \
+                 because the clock may be wrong"
             );
         }
         hub
     }
 
-    /// A place for a new connection.
+    /// Registers a new connection and returns its handle.
     pub fn enter(&self) -> Seat {
         let connection = ConnectionId(self.0.next_connection.fetch_add(1, Ordering::Relaxed));
         let signal = Arc::new(Signal::default());
@@ -126,8 +130,9 @@ impl Hub {
         Seat { hub: self.clone(), connection, signal }
     }
 
-    /// Publishes a message of the gateway's own to local subscribers, and retains it where it says so; `keep`: also across
-    /// a restart. Returns once that is on disk. It does not go upstream. Dropping the future does not undo it.
+    /// Publishes a message from the gateway to local subscribers only, and returns once its records are durable.
+    ///
+    /// With `keep`, a retained message also survives a restart. Dropping the future does not undo the publish.
     pub async fn publish(&self, message: Message, keep: bool) -> Result<(), Unkept> {
         let effects = self.own(|broker, now| broker.publish_own(now, Source::Gateway, message, keep));
         if let Some(e) = effects.unkept {
@@ -139,38 +144,37 @@ impl Hub {
         }
     }
 
-    /// The same without waiting for the disk.
+    /// Publishes a message to local subscribers without waiting for the journal.
     pub fn publish_soon(&self, source: Source, message: Message) {
         self.own(|broker, now| broker.publish_own(now, source, message, true));
     }
 
-    /// The broker in numbers.
     pub fn counts(&self) -> Counts {
         self.lock().broker.counts()
     }
 
-    /// The first `most` clients that have a session.
+    /// Returns up to `most` clients that have a session.
     pub fn clients(&self, most: usize) -> Vec<Client> {
         self.lock().broker.clients(most)
     }
 
-    /// Whether a client of this name would take over the connection of another one of `owner`.
+    /// Returns `true` if connecting as `client_id` would take over an existing connection of `owner`.
     pub fn takes_over(&self, client_id: &str, owner: &str) -> bool {
         self.lock().broker.connection_of(client_id, owner).is_some()
     }
 
-    /// Waits until a connection has taken in what it had received, or is over, but not beyond `until`.
+    /// Waits until `connection` has processed the data that it had received or has closed, but no longer than `until`.
     async fn catch_up(&self, connection: ConnectionId, until: Instant) {
         let Some(signal) = self.lock().open.get(&connection).cloned() else { return };
         let caught_up = signal.catching_up();
-        // A connection that loses its session from here on says so.
+        // A connection that loses its session after this check notifies `caught_up`, so the wake-up is not missed.
         if self.lock().broker.is_connected(connection) {
             signal.succeed();
             let _ = timeout_at(until, caught_up).await;
         }
     }
 
-    /// Whether a client of `owner` has a session that outlives its connections.
+    /// Returns `true` if `owner` has a persistent session with this client ID.
     pub fn keeps(&self, client_id: &str, owner: &str) -> bool {
         self.lock().broker.keeps(client_id, owner)
     }
@@ -179,12 +183,11 @@ impl Hub {
         self.lock().broker.set_limits(limits);
     }
 
-    /// Whether nobody is connected.
     pub fn is_empty(&self) -> bool {
         self.lock().open.is_empty()
     }
 
-    /// Ends all connections, because the gateway stops.
+    /// Closes all connections for shutdown.
     pub fn disconnect_all(&self, reason: Reason) {
         let open: Vec<_> = {
             let mut state = self.lock();
@@ -194,19 +197,18 @@ impl Hub {
         open.iter().for_each(|signal| signal.end(reason));
     }
 
-    /// Where the records are.
     pub fn journal(&self) -> &Journal {
         self.0.shelf.journal()
     }
 
-    /// Puts what is left on disk, within [`CLOSE_MAX`].
+    /// Flushes and closes the journal, waiting at most [`CLOSE_MAX`].
     pub async fn close(&self) {
         if tokio::time::timeout(CLOSE_MAX, self.journal().close()).await.is_err() {
-            tracing::error!("the disk did not take the state of MQTT sessions within {CLOSE_MAX:?}; leaving it");
+            tracing::error!("could not write the state of MQTT sessions to disk within {CLOSE_MAX:?}; shutting down without it");
         }
     }
 
-    /// The broker does something by itself, for no connection.
+    /// Runs a broker operation that does not belong to any connection.
     fn own(&self, work: impl FnOnce(&mut Broker, Millis) -> Reaction) -> Effects {
         let nobody = ConnectionId(0);
         self.turn(nobody, |turn| {
@@ -240,7 +242,7 @@ impl Hub {
         let mut effects = Effects { replies, close, denied, words, needs, later, ..Effects::default() };
         effects.unanswered = state.broker.unanswered(connection);
         if !records.is_empty() {
-            // Under the lock: the journal has the changes in the order in which they were made.
+            // Append under the lock, so that the journal has the changes in the order in which they were made.
             match self.0.shelf.append(&records) {
                 Ok(position) => effects.after = Some(position),
                 Err(e) => {
@@ -251,7 +253,8 @@ impl Hub {
         }
         if !unpromised.is_empty() && effects.unkept.is_none() {
             let room = self.journal().has_room();
-            // An end always has a place, or the will would be published again after the next start.
+            // Session ends are appended even if the journal is full, or the will would be published again after a
+            // restart.
             unpromised.retain(|record| room || matches!(record, Record::SessionEnded { .. }));
             let _ = self.0.shelf.append(&unpromised);
         }
@@ -277,15 +280,15 @@ impl Hub {
         for will in published {
             let (topic, mut lease) = (will.message.topic.clone(), self.0.published_bytes.lease());
             if lease.grow(will.bytes).is_err() || self.0.published.try_send((will, lease)).is_err() {
-                tracing::error!(%topic, "too many wills at once: this one does not go upstream");
+                tracing::error!(%topic, "the queue of wills is full; a will is not forwarded upstream");
             }
         }
         (result, effects)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic in the broker ends the connection that caused it. What it leaves may be incomplete, but a gateway
-        // that answers nobody any more would be worse.
+        // Ignore poisoning: a panic in the broker closes only the connection that caused it. The state may be
+        // incomplete, but that is better than a gateway that serves no one.
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -295,35 +298,34 @@ fn tell(notice: &Notice) {
         Notice::Evicted { client_id, messages } => tracing::warn!(
             %client_id,
             messages,
-            "as much waits in all MQTT sessions as may (mqtt.max_total_bytes): the oldest messages of this one were dropped, \
-             which has the most"
+            "MQTT queues are full (mqtt.max_total_bytes); dropped the oldest messages of the client with the largest \
+             queue"
         ),
         Notice::Limited { what, name, client_id } => tracing::warn!(
             %client_id,
             refused = what.name(),
             name,
             raise = what.key(),
-            "refused an MQTT client because a limit is reached"
+            "rejected an MQTT client's request because a limit is reached"
         ),
         Notice::SessionEnded { client_id, owner, sessions } => tracing::warn!(
             %client_id,
             %owner,
             sessions,
-            "there are as many MQTT sessions as may be (mqtt.max_sessions), or as many subscriptions of this owner that one message \
-             can match (100 times identity.max_connections): for a new one this session was ended, which was absent for the \
-             longest time"
+            "ended the longest-offline MQTT session to make room for a new one; reached mqtt.max_sessions, or the \
+             owner's limit of subscriptions that one message can match (100 times identity.max_connections)"
         ),
         Notice::NearlyFull { bytes, bytes_max } => tracing::warn!(
             bytes,
             bytes_max,
-            "what waits in all MQTT sessions is nearly as much as may (mqtt.max_total_bytes); then the oldest messages of the \
-             longest queues are dropped"
+            "MQTT queues are nearly full (mqtt.max_total_bytes); at the limit, the oldest messages of the largest \
+             queues are dropped"
         ),
     }
 }
 
 impl State {
-    /// Whether the next deadline is nearer than what the tick task knows.
+    /// Updates `armed`, and returns `true` if the timer task must wake up earlier than planned.
     fn rearm(&mut self) -> bool {
         let next = self.broker.next_deadline();
         let sooner = next.is_some_and(|next| self.armed.is_none_or(|armed| next < armed));
@@ -334,13 +336,13 @@ impl State {
     }
 }
 
-/// Why a message may be lost with the next power cut, or was not kept at all.
+/// An error from writing broker records to the journal.
 #[derive(Debug, thiserror::Error)]
 pub enum Unkept {
-    /// It was not written.
+    /// The journal rejected the records.
     #[error(transparent)]
     Append(#[from] AppendError),
-    /// It was not confirmed by the disk.
+    /// The records were appended but not synced, so a power cut may lose them.
     #[error(transparent)]
     Journal(#[from] JournalError),
 }

@@ -1,4 +1,4 @@
-//! The MQTT ports: bound early, accepted from while there are places.
+//! Binds the MQTT ports early during startup, and later accepts connections up to the connection limit.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Mqtt;
 use tidegate_mqtt::packet::Reason;
 
-/// Bound sockets: clients can connect, and are answered once it is started.
+/// The bound MQTT sockets. Clients can already connect, but are served only after [`Listener::start`].
 #[derive(Debug)]
 pub struct Listener {
     sockets: Vec<(Kind, Bound)>,
@@ -20,8 +20,10 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Binds what `[mqtt]` names. Needs no runtime, so that a taken port is known before anything slow begins.
-    /// `connections_elsewhere`: connections of other ways in, for which open files must be left.
+    /// Binds the ports configured in `[mqtt]`. Needs no async runtime, so a port conflict is reported before the slow
+    /// part of startup.
+    ///
+    /// `connections_elsewhere` is the number of file descriptors to leave for other ingest protocols.
     pub fn bind(mqtt: &Mqtt, connections_elsewhere: usize) -> Result<Self, BindError> {
         let places = [
             (Kind::Tcp, "MQTT", "mqtt.listen", mqtt.listen),
@@ -38,12 +40,13 @@ impl Listener {
         Ok(Self { sockets, connections_wanted: mqtt.max_connections, connections_elsewhere })
     }
 
-    /// Where clients can connect, with the ports that the system chose if 0 was asked for.
+    /// Returns the bound addresses, including the ports that the OS chose where port 0 was configured.
     pub fn local_addrs(&self) -> impl Iterator<Item = (Kind, SocketAddr)> {
         self.sockets.iter().map(|(kind, socket)| (*kind, socket.local_addr()))
     }
 
-    /// Accepts and serves until `tasks` stops; then each connection finishes what is in flight, and clients of 5.0 are told.
+    /// Serves clients until `tasks` stops. Each connection then finishes its in-flight work, and MQTT 5.0 clients get a
+    /// DISCONNECT.
     pub fn start(self, tasks: &Tasks, around: Surroundings<'_>, metrics: &Metrics) {
         let shared = Shared::new(around, tasks, metrics);
         if self.sockets.is_empty() {
@@ -51,12 +54,12 @@ impl Listener {
         }
         let wanted = self.connections_wanted;
         let connections_max = connections_max("mqtt.max_connections", wanted, self.connections_elsewhere);
-        // Each port holds a place while it waits for the next client: without one more for each of the others, a port
-        // that nobody uses would take a client's. So there can be three connections more than configured.
+        // Each port holds a permit while it waits for the next client, so add one per extra port. Otherwise an unused
+        // port would take a client's slot. As a result there can be up to three more connections than configured.
         let places = Places::new(connections_max + self.sockets.len() - 1);
         for (kind, socket) in self.sockets {
             let address = socket.local_addr();
-            tracing::info!(%address, kind = kind.name(), connections_max, "MQTT listens");
+            tracing::info!(%address, kind = kind.name(), connections_max, "listening for MQTT connections");
             let (group, shared, places) = (tasks.clone(), shared.clone(), places.clone());
             tasks.spawn("mqtt accept", async move {
                 let serve = |stream, peer, place| {

@@ -1,4 +1,4 @@
-//! Events that came by HTTP, for local subscribers: published on `mqtt.http_topic` once they are on disk.
+//! Publishes events received over HTTP to local MQTT subscribers, on `mqtt.http_topic`, once they are on disk.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use tidegate_mqtt::broker::record::Message;
 use tidegate_mqtt::broker::{Client, Counts, Source};
 use tidegate_mqtt::packet::{Properties, QoS};
 
-/// How long a sender waits for the journal at most: a tidying of what a gateway keeps takes less on a good card.
+/// Maximum time that a sender waits for journal capacity. A compaction takes less than this on a good SD card.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// What the HTTP way in sees of the MQTT side. Cheap to clone.
+/// Handle through which the HTTP server and bridges publish to the MQTT broker and read its status. Cheap to clone.
 #[derive(Clone)]
 pub struct Local {
     hub: Hub,
@@ -26,50 +26,55 @@ pub struct Local {
 }
 
 impl Local {
-    /// With `mqtt.http_topic`; {device} and {type} are filled in.
+    /// Creates a publisher for the topic template `mqtt.http_topic`, in which `{device}` and `{type}` are substituted.
     pub fn new(hub: Hub, config: &EdgeConfig) -> Self {
         Self { hub, topic: config.mqtt.http_topic.clone(), commands: Topics::new(config) }
     }
 
-    /// The broker in numbers, for the status page.
+    /// Returns the broker's statistics for the status page.
     pub fn counts(&self) -> Counts {
         self.hub.counts()
     }
 
-    /// The first `most` clients that have a session, for the status page.
+    /// Returns up to `most` clients that have a session, for the status page.
     pub fn clients(&self, most: usize) -> Vec<Client> {
         self.hub.clients(most)
     }
 
-    /// Why the journal of sessions takes and answers nothing at present.
+    /// Returns the reason why the session journal is currently failing, if it is.
     pub fn journal_trouble(&self) -> Option<Arc<str>> {
         self.hub.journal().trouble()
     }
 
-    /// The messages for `events`, which will be published once these are on disk.
+    /// Builds the MQTT messages for `events`, to be published once the events are on disk. Empty if `mqtt.http_topic`
+    /// is not set.
     pub fn messages(&self, events: &[Event]) -> Vec<Message> {
         let Some(topic) = &self.topic else { return Vec::new() };
         events.iter().map(|event| message(topic, event)).collect()
     }
 
-    /// Waits until the journal has room for what absent subscribers are to get, for [`ROOM_WAIT_MAX`] at most. Who can wait for
-    /// that (HTTP before it stores, bridges) should, before it publishes.
+    /// Waits up to [`CAPACITY_WAIT_MAX`] until the journal can record messages for offline subscribers.
+    ///
+    /// Callers that can afford to wait (HTTP before it stores events, and bridges) should call this before publishing.
     pub async fn room(&self) {
         if !self.hub.journal().has_room() {
             let _ = tokio::time::timeout(ROOM_WAIT_MAX, self.hub.journal().room()).await;
         }
     }
 
-    /// Publishes them; does not wait. While the journal is behind, absent subscribers get nothing: what waits for them
-    /// would have to be written as well, and the device that sends by HTTP has waited long enough.
+    /// Publishes `messages` to local subscribers without waiting.
     ///
-    /// What would come out on a topic of commands is left out: an event's type is its sender's choice, and what another
-    /// broker's clients publish is nobody's here, but devices obey what comes on these topics.
+    /// While the journal is backlogged, messages are downgraded to QoS 0 and offline subscribers miss them. Queueing
+    /// them would need more journal writes, and the HTTP sender has already waited.
+    ///
+    /// Messages on command topics are skipped. Devices obey those topics, but any sender can choose an event's type,
+    /// and clients of another broker are not authenticated here.
     pub fn publish(&self, messages: Vec<Message>) {
         self.publish_from(Source::Gateway, messages);
     }
 
-    /// The same for what came by a bridge: clients that are bridges of other brokers do not get it, for it would come back.
+    /// Publishes messages that arrived over a bridge. Clients that are themselves bridges do not receive them, which
+    /// prevents loops.
     pub fn publish_bridged(&self, messages: Vec<Message>) {
         self.publish_from(Source::Bridge, messages);
     }
@@ -77,7 +82,7 @@ impl Local {
     fn publish_from(&self, source: Source, messages: Vec<Message>) {
         for mut message in messages {
             if self.commands.speaker(&message.topic) != Speaker::Anybody {
-                tracing::debug!(topic = %message.topic, "not published locally: only the gateway sends commands");
+                tracing::debug!(topic = %message.topic, "did not publish a message locally because its topic is reserved for commands");
                 continue;
             }
             if !self.hub.journal().has_room() {
@@ -88,7 +93,8 @@ impl Local {
     }
 }
 
-/// As in CloudEvents' MQTT binding, binary mode: attributes are user properties, the payload is the data.
+/// Encodes an event in the binary mode of the CloudEvents MQTT binding: attributes become user properties, and the data
+/// becomes the payload.
 fn message(topic: &str, event: &Event) -> Message {
     let attribute = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     let mut user = vec![
@@ -113,7 +119,8 @@ fn message(topic: &str, event: &Event) -> Message {
     }
 }
 
-/// `{device}` and `{type}` each become one level: what would make more of it, or a wildcard, becomes `_`.
+/// Substitutes `{device}` and `{type}` in a topic template. Replaces `/`, `+` and `#` in the values with `_`, so that
+/// each stays a single level.
 fn fill(template: &str, event: &Event) -> String {
     let mut out = String::with_capacity(template.len() + 64);
     let mut rest = template;
@@ -134,7 +141,7 @@ fn fill(template: &str, event: &Event) -> String {
     }
     out += rest;
     if out.starts_with('$') && !template.starts_with('$') {
-        // §4.7.2: these topics are the gateway's, and not a device's that is called so.
+        // `$` topics are reserved for the broker (§4.7.2), so a device name must not create one.
         out.replace_range(..1, "_");
     }
     out

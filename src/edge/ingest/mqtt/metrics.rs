@@ -1,4 +1,4 @@
-//! What the MQTT way in counts.
+//! Prometheus metrics of the MQTT server.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ struct ReasonLabel {
     reason: &'static str,
 }
 
-/// Names of the packet types, by their numbers (MQTT 5.0 §2.1.2).
+/// Packet type names, indexed by type number (MQTT 5.0 §2.1.2).
 const TYPES: [&str; 16] = [
     "reserved",
     "connect",
@@ -54,26 +54,26 @@ const TYPES: [&str; 16] = [
     "auth",
 ];
 
-/// Label of messages that were not stored upstream because of their content, the outbox …: [`Why`].
+/// Values of the `fate` label, in the order of the [`MessageOutcome`] variants.
 const FATES: [&str; 4] = ["upstream", "local", "refused", "lost"];
 
-/// From a commit on a fast disk to a hung one, in seconds.
+/// Histogram buckets in seconds, from a commit on a fast disk up to a stalled disk.
 const ACK_BUCKETS_S: [f64; 13] = [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0, 30.0];
 
-/// What became of a message.
+/// The outcome of a message that a client published, as counted in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// On disk for Pulsar.
+    /// Stored in the outbox for delivery to Pulsar.
     Upstream,
-    /// For local subscribers only.
+    /// Delivered to local subscribers only.
     Local,
-    /// Not taken upstream.
+    /// Not stored in the outbox, for the given reason.
     Refused(Why),
-    /// The same, and acknowledged, because its client cannot be told and it could never be taken.
+    /// Acknowledged but not stored: the message can never be accepted, and MQTT 3.1.1 has no negative acknowledgment.
     Lost(Why),
 }
 
-/// The counters; clones share them. Those of the hot path are looked up once.
+/// Metrics of the MQTT server, shared by all clones. Labeled metrics on the hot path are resolved once at startup.
 #[derive(Clone)]
 pub struct Counters(Arc<Inner>);
 
@@ -89,13 +89,13 @@ struct Inner {
 
 tidegate_common::metrics! {
     struct Plain {
-        bytes_in: Counter = "mqtt_received_bytes", "Bytes from clients, without TLS and WebSocket";
-        bytes_out: Counter = "mqtt_sent_bytes", "Bytes to clients, without TLS and WebSocket";
-        connects_refused: Counter = "mqtt_connects_refused", "Connections that never got as far as a session";
+        bytes_in: Counter = "mqtt_received_bytes", "Bytes received from clients, excluding TLS and WebSocket overhead";
+        bytes_out: Counter = "mqtt_sent_bytes", "Bytes sent to clients, excluding TLS and WebSocket overhead";
+        connects_refused: Counter = "mqtt_connects_refused", "Connections that closed before a session was established";
         accept_errors: Counter = "mqtt_accept_errors", "Failures to accept a connection";
-        ack_seconds: Histogram = "mqtt_ack_seconds", "From PUBLISH (QoS 1 and 2) to its PUBACK or PUBREC",
+        ack_seconds: Histogram = "mqtt_ack_seconds", "Time from receiving a QoS 1 or 2 PUBLISH to its PUBACK or PUBREC",
             Histogram::new(ACK_BUCKETS_S);
-        memory: Gauge = "mqtt_memory_bytes", "Bytes held for large packets and messages on their way to the disk";
+        memory: Gauge = "mqtt_memory_bytes", "Memory reserved for large packets and for messages waiting to be written to disk";
     }
 }
 
@@ -108,7 +108,6 @@ where
 }
 
 impl Counters {
-    /// Registers everything in `metrics`.
     pub fn new(metrics: &Metrics) -> Self {
         let connections = Family::<KindLabel, Counter>::default();
         let open = Family::<KindLabel, Gauge>::default();
@@ -128,36 +127,35 @@ impl Counters {
             plain: Plain::new(metrics),
         };
         metrics.register(|r| {
-            r.register("mqtt_connections", "Connections accepted, by what they came over", connections);
-            r.register("mqtt_connections_open", "Connections open now", open);
+            r.register("mqtt_connections", "Accepted connections by transport", connections);
+            r.register("mqtt_connections_open", "Currently open connections", open);
             r.register("mqtt_packets_received", "Packets from clients", packets_in);
             r.register("mqtt_packets_sent", "Packets to clients", packets_out);
-            r.register("mqtt_messages", "Messages from clients by quality of service and what became of them", fates);
-            r.register("mqtt_refused", "Messages that were not taken upstream, by reason", refused);
+            r.register("mqtt_messages", "Messages from clients by QoS and outcome", fates);
+            r.register("mqtt_refused", "Messages that were not stored in the outbox, by reason", refused);
         });
         Self(Arc::new(new))
     }
 
-    /// A connection was accepted; it is open until the result is dropped.
+    /// Counts an accepted connection, which stays in the open connections gauge until the result is dropped.
     pub fn open(&self, kind: Kind) -> Open {
         self.0.connections[kind as usize].inc();
         self.0.open[kind as usize].inc();
         Open(self.clone(), kind)
     }
 
-    /// A packet came.
     pub fn packet_in(&self, packet: &Packet) {
         self.0.packets_in[number(packet)].inc();
     }
 
-    /// Packets are with the kernel.
+    /// Counts packets that have been written to the socket.
     pub fn packets_out(&self, tally: &Tally) {
         for (counter, &n) in self.0.packets_out.iter().zip(&tally.0).filter(|(_, n)| **n > 0) {
             counter.inc_by(n.into());
         }
     }
 
-    /// `n` messages of `qos` met their fate.
+    /// Counts `n` messages with the given QoS and outcome.
     pub fn fate(&self, qos: QoS, fate: Fate, n: u64) {
         let at = match fate {
             Fate::Upstream => 0,
@@ -170,37 +168,34 @@ impl Counters {
         self.0.fates[qos as usize][at].inc_by(n);
     }
 
-    /// Bytes came.
     pub fn bytes_in(&self, n: usize) {
         self.0.plain.bytes_in.inc_by(n as u64);
     }
 
-    /// Bytes went.
     pub fn bytes_out(&self, n: usize) {
         self.0.plain.bytes_out.inc_by(n as u64);
     }
 
-    /// A connection did not get as far as a session.
+    /// Counts a connection that closed before a session was established.
     pub fn connect_refused(&self) {
         self.0.plain.connects_refused.inc();
     }
 
-    /// Failures to accept.
     pub fn accept_errors(&self) -> &Counter {
         &self.0.plain.accept_errors
     }
 
-    /// From PUBLISH to its answer.
+    /// Records the time from a PUBLISH to its acknowledgment.
     pub fn ack_seconds(&self, seconds: f64) {
         self.0.plain.ack_seconds.observe(seconds);
     }
 
-    /// Shows the memory budget.
+    /// Returns the gauge to which the memory budgets report their usage.
     pub fn memory(&self) -> Gauge {
         self.0.plain.memory.clone()
     }
 
-    /// For `$SYS`.
+    /// Returns the totals that are published under `$SYS`.
     pub fn totals(&self) -> Totals {
         let sum = |counters: &[Counter]| counters.iter().map(Counter::get).sum();
         Totals {
@@ -214,7 +209,7 @@ impl Counters {
     }
 }
 
-/// Sums since the start.
+/// Traffic totals since startup.
 #[derive(Clone, Copy, Debug)]
 pub struct Totals {
     pub packets_in: u64,
@@ -225,7 +220,7 @@ pub struct Totals {
     pub connects: u64,
 }
 
-/// Counts a connection while it lives.
+/// Keeps a connection counted in the open connections gauge until dropped.
 pub struct Open(Counters, Kind);
 
 impl Drop for Open {
@@ -234,12 +229,11 @@ impl Drop for Open {
     }
 }
 
-/// How many packets of each type.
+/// Number of packets of each type, indexed by type number.
 #[derive(Clone, Debug, Default)]
 pub struct Tally([u32; 16]);
 
 impl Tally {
-    /// One more.
     pub fn add(&mut self, packet: &Packet) {
         self.0[number(packet)] += 1;
     }

@@ -1,12 +1,14 @@
-//! The MQTT way in, and the site's own messaging: 3.1.1 and 5.0 over TCP, TLS and WebSocket.
+//! Implements the MQTT server for ingest and local messaging: versions 3.1.1 and 5.0 over TCP, TLS and
+//! WebSocket. [pure]
 //!
 //! ```text
-//! bytes ─► packet (decode, strict) ─► connection ─┬─► broker [pure]: sessions, subscriptions, retained, wills
-//!                                                 │      └─► records ─► journal (fdatasync) ─► answers
+//! bytes ─► packet (decode, strict) ─► connection ─┬─► broker (no I/O): sessions, subscriptions, retained, wills
+//!                                                 │      └─► records ─► journal (fdatasync) ─► replies
 //!                                                 └─► mapping ─► outbox (fdatasync) ─► PUBACK, PUBREC
 //! ```
-//! The broker decides and never waits; the connection moves bytes and holds each answer back until everything
-//! it promises is on disk.
+//!
+//! The broker makes the decisions and never blocks. The connection task does the I/O, and defers each reply until
+//! everything that the reply confirms is on disk.
 
 mod connection;
 pub mod hub;
@@ -36,27 +38,32 @@ use tidegate_storage::outbox::Outbox;
 pub use hub::Hub;
 pub use listener::Listener;
 
-/// Bytes of messages on their way to the disk, over all connections.
+/// Memory budget for messages that are waiting to be written to the outbox, in bytes across all connections.
 pub const STORING_BYTES_MAX: u64 = 32 << 20;
 
-/// Bytes of large packets that are still coming, and of what is known of messages until they are answered, over all connections. Not
-/// of the same budget: clients that send half of a packet and wait would keep the messages of all others from the disk.
+/// Memory budget for large partial packets and the state of unacknowledged messages, in bytes across all connections.
+///
+/// Separate from [`STORING_BYTES_MAX`], so that clients that stall in the middle of a packet cannot block other
+/// clients' messages.
 pub const COMING_BYTES_MAX: u64 = 32 << 20;
 
-/// Bytes that wait for clients' sockets, over all connections, beyond the little that each may have. Not of the same budget either:
-/// clients that do not read would keep others from sending.
+/// Memory budget for output buffered beyond each connection's small allowance, in bytes across all connections.
+///
+/// Separate from the other budgets, so that clients that do not read cannot stop others from sending.
 pub const GOING_BYTES_MAX: u64 = 32 << 20;
 
-/// What a connection costs at most besides what is counted: itself (an idle one is measured at less than 11 KiB), the beginning of a
-/// small packet, packets that wait for their turn, and what may wait for each socket.
+/// Maximum unbudgeted memory per connection, in bytes: the task itself (measured below 11 KiB when idle), a small
+/// partial packet, paused packets and the output allowance.
 const CONNECTION_COSTS: u64 = (11 << 10) + 2 * (4 << 10) + (8 << 10);
 
-/// What a session costs besides what is counted.
+/// Unbudgeted memory per session, in bytes.
 const SESSION_COSTS: u64 = 512;
 
-/// Most bytes of memory that clients can make the MQTT way in take, about: everything that is counted, and what is not for each
-/// connection and session that there may be. Messages on their way to the disk and to sockets are there twice for a while.
-/// Not in it: what TLS keeps for each connection, some 80 KiB at most, and what the kernel keeps for sockets.
+/// Estimates the maximum memory, in bytes, that clients can make the MQTT server use.
+///
+/// Sums all budgets and the overhead of the maximum number of connections and sessions. Messages bound for the disk or
+/// a socket count twice, because they briefly exist in two copies. TLS state (up to about 80 KiB per connection) and
+/// kernel socket buffers are not included.
 pub fn memory_bytes_max(mqtt: &edge::Mqtt) -> u64 {
     let (connections, sessions) = (mqtt.max_connections as u64, mqtt.max_sessions as u64);
     let each = CONNECTION_COSTS * connections + SESSION_COSTS * sessions;
@@ -64,56 +71,47 @@ pub fn memory_bytes_max(mqtt: &edge::Mqtt) -> u64 {
     mqtt.alive_bytes_max().saturating_add(each).saturating_add(on_their_way)
 }
 
-/// What all connections share.
+/// State shared by all MQTT connections.
 pub struct Shared {
-    /// The broker.
     pub hub: Hub,
-    /// The way into the outbox.
     pub upstream: upstream::Upstream,
-    /// Whose answers come by MQTT too.
+    /// Receives the command results that devices publish over MQTT.
     pub commands: Commands,
-    /// Who may come in.
     pub gate: Gate,
-    /// The certificate, where one is configured.
+    /// The server certificate, if TLS is configured.
     pub tls: Option<ServerTls>,
-    /// `[mqtt]`
     pub mqtt: edge::Mqtt,
-    /// What is counted.
     pub counters: metrics::Counters,
-    /// What the log was told of messages that can never be stored.
+    /// Throttles log lines about messages that can never be stored.
     pub dropped: News,
-    /// See [`STORING_BYTES_MAX`].
+    /// Memory for messages waiting to be written to the outbox ([`STORING_BYTES_MAX`]).
     pub storing: Budget,
-    /// See [`COMING_BYTES_MAX`].
+    /// Memory for partial packets and unacknowledged messages ([`INBOUND_BYTES_MAX`]).
     pub coming: Budget,
-    /// See [`GOING_BYTES_MAX`].
+    /// Memory for output that is waiting for client sockets ([`OUTBOUND_BYTES_MAX`]).
     pub going: Budget,
-    /// The group that connections belong to, which ends when the gateway goes down.
+    /// The task group of all connections, stopped when the gateway shuts down.
     pub tasks: Tasks,
 }
 
-/// What the MQTT way in needs to know of its gateway.
+/// Handles to the parts of the gateway that the MQTT server uses.
 pub struct Surroundings<'a> {
-    /// The whole of it: node, lanes, mappings, `[mqtt]`.
     pub config: &'a EdgeConfig,
-    /// The broker.
     pub hub: Hub,
-    /// The way into the outbox.
     pub upstream: upstream::Upstream,
-    /// For devices' answers.
+    /// Receives the command results that devices publish over MQTT.
     pub commands: Commands,
-    /// For `$SYS`; events go through `upstream`.
+    /// Supplies lane backlogs for `$SYS`. Events are appended through `forwarder`.
     pub outbox: Outbox,
-    /// For `$SYS`.
+    /// Supplies the uplink state of each lane for `$SYS`.
     pub links: Links,
-    /// Who may come in.
     pub gate: Gate,
-    /// The certificate, where one is configured.
+    /// The server certificate, if TLS is configured.
     pub tls: Option<ServerTls>,
 }
 
 impl Shared {
-    /// Also starts what the hub does by itself.
+    /// Creates the shared state and starts the broker's background tasks.
     fn new(around: Surroundings<'_>, tasks: &Tasks, metrics: &Metrics) -> Arc<Self> {
         let Surroundings { config, hub, upstream, commands, outbox, links, gate, tls } = around;
         hub.resolve(&upstream, &outbox.recalled());

@@ -1,4 +1,4 @@
-//! Where the broker's records are kept: its journal, and its time line.
+//! Persists the broker's records in a journal, together with the timeline on which they expire.
 
 use std::path::Path;
 
@@ -9,10 +9,12 @@ use tidegate_storage::journal::line::Line;
 use tidegate_storage::journal::time_line::Restored;
 use tidegate_storage::journal::{AppendError, Journal, Meter, OpenError, Position, RECORD_BYTES_MAX, Settings, Tidy};
 
-/// Interval at which the clocks are saved while nothing else is written. It is long enough to spare an SD card.
+/// Interval at which the clock is saved while nothing else is written, in milliseconds. Long enough to limit SD card
+/// wear.
 pub const CLOCK_IDLE_MS: u64 = 600_000;
 
-/// The broker's journal. Call its methods under the broker's lock: what is written must be in the order of the changes.
+/// The broker's journal and timeline. Call its methods under the broker's lock, so that records are written in the
+/// order of the changes.
 #[derive(Debug)]
 pub struct Shelf {
     journal: Journal,
@@ -20,8 +22,9 @@ pub struct Shelf {
 }
 
 impl Shelf {
-    /// Opens or makes the journal in `dir`, and hands every record in it to `restore`, in order; those that cannot be read
-    /// are reported and left out. Blocks on the disk.
+    /// Opens or creates the journal in `dir`, with blocking I/O, and passes each record to `restore` in order.
+    ///
+    /// Records that cannot be decoded are logged and skipped.
     pub fn open(
         dir: &Path,
         settings: Settings,
@@ -44,30 +47,31 @@ impl Shelf {
                 }
                 Err(reason) => {
                     let dir = dir.display().to_string();
-                    tracing::error!(dir, %reason, "a record of MQTT sessions cannot be read; going on without it");
+                    tracing::error!(dir, %reason, "cannot decode a record in the MQTT session journal; skipping it");
                 }
             }
         })?;
         Ok(Self { journal, line: Line::after(&known, clock) })
     }
 
-    /// The journal, to wait for positions, for a tidying to be due, and to close it.
+    /// Returns the journal, for waiting on durability or compaction and for closing it.
     pub fn journal(&self) -> &Journal {
         &self.journal
     }
 
-    /// The broker's time: never goes back, also across restarts.
+    /// Returns the broker's current time, which is monotonic even across restarts.
     pub fn now(&self) -> Millis {
         self.line.now()
     }
 
-    /// How long the gateway stood still before this start, as its clock says.
+    /// Returns how long the gateway was down before this start, according to the system clock.
     pub fn away_ms(&self) -> Millis {
         self.line.away_ms()
     }
 
-    /// Appends the records of a reaction. The position is that of the last; without records, what was appended before. Where
-    /// one is too large for the journal it is an error, but the others are appended: they happened as well.
+    /// Appends `records` and returns the position of the last one, or the journal's current end if there are none.
+    ///
+    /// If a record is too large for the journal, the others are still appended and an error is returned.
     pub fn append(&self, records: &[Record]) -> Result<Position, AppendError> {
         let mut bytes: Vec<_> = records.iter().map(store::encode).collect();
         if !bytes.is_empty() {
@@ -81,15 +85,16 @@ impl Shelf {
         appended
     }
 
-    /// Appends a piece of what is alive. A record that is too large for the journal is reported and left out: the
-    /// rest of the state is worth more than none of it.
+    /// Appends a chunk of live state during compaction. An oversized record is logged and skipped, so that the rest of
+    /// the state survives.
     pub fn rewrite(&self, tidy: &Tidy, records: &[Record]) -> Result<(), AppendError> {
         let mut bytes: Vec<_> = records.iter().map(store::encode).collect();
-        bytes.extend(self.line.reading_after(0).as_ref().map(store::encode_clock)); // what it supersedes has the older ones
+        bytes.extend(self.line.reading_after(0).as_ref().map(store::encode_clock)); // compaction deletes the older clock records
         for record in &bytes {
             match tidy.append(&[record]) {
                 Err(reason @ AppendError::Length { .. }) => {
-                    tracing::error!(%reason, "part of a session's or retained message's state is not kept");
+                    tracing::error!(%reason, "compaction skipped an oversized record; part of a session or retained message is not \
+                         persisted");
                 }
                 other => drop(other?),
             }
@@ -97,7 +102,7 @@ impl Shelf {
         Ok(())
     }
 
-    /// Writes the clocks if they were not for [`CLOCK_IDLE_MS`]; to be called about as often.
+    /// Saves the clock if it has not been saved for [`CLOCK_IDLE_MS`]. Call this at least that often.
     pub fn keep_time(&self) -> Result<(), AppendError> {
         match self.line.reading_after(CLOCK_IDLE_MS) {
             Some(reading) => self.journal.append(&[store::encode_clock(&reading)]).map(drop),

@@ -1,5 +1,7 @@
-//! How others reach a connection's task: something to take, an order to end, or a new connection of the same client that waits for
-//! it. No queue: saying it twice is saying it once.
+//! Lets other tasks signal a connection task: output is available, the connection must close, or the same client is
+//! reconnecting.
+//!
+//! Signals are flags instead of a queue, so repeated signals are merged.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::task::{Context, Poll};
@@ -10,22 +12,22 @@ use tokio::sync::futures::Notified;
 
 use tidegate_mqtt::packet::Reason;
 
-/// What was said since the last time.
+/// The signals that were raised since the last poll.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Said {
-    /// There is something to take.
+    /// The broker has packets for this connection.
     pub wake: bool,
-    /// The connection must end, for this reason.
+    /// The connection must close with this reason code.
     pub end: Option<Reason>,
-    /// A new connection of the same client waits for [`Signal::caught_up`].
+    /// A new connection of the same client is waiting for [`Signal::caught_up`].
     pub successor: bool,
 }
 
-/// Shared by a connection's task, which listens, and all others, which speak.
+/// Signal flags that one connection task polls and any other task can raise.
 #[derive(Debug, Default)]
 pub struct Signal {
     wake: AtomicBool,
-    /// 0: no order to end. The first order stands.
+    /// Reason code of the first pending close request, or 0 if there is none.
     end: AtomicU8,
     successor: AtomicBool,
     caught_up: Notify,
@@ -33,40 +35,41 @@ pub struct Signal {
 }
 
 impl Signal {
-    /// There is something to take.
+    /// Signals that the broker has packets for this connection.
     pub fn wake(&self) {
         if !self.wake.swap(true, Ordering::AcqRel) {
             self.waker.wake();
         }
     }
 
-    /// The connection must end.
+    /// Requests that the connection close with `reason`. An earlier pending request takes precedence.
     pub fn end(&self, reason: Reason) {
-        // Reasons to end a connection are errors and not 0, but for "normal disconnection", which nobody orders.
+        // 0 means "no request" here. The only reason code 0 is "normal disconnection", which is never requested.
         let said = self.end.compare_exchange(0, reason.0.max(1), Ordering::AcqRel, Ordering::Relaxed);
         if said.is_ok() {
             self.waker.wake();
         }
     }
 
-    /// A new connection of the same client waits. It must hold [`Signal::catching_up`] before it says so.
+    /// Signals that a new connection of the same client is waiting. Call [`Signal::catching_up`] first, so that the
+    /// notification is not missed.
     pub fn succeed(&self) {
         if !self.successor.swap(true, Ordering::AcqRel) {
             self.waker.wake();
         }
     }
 
-    /// Ends with the next [`Signal::caught_up`], also if that comes before the first poll.
+    /// Returns a future that completes at the next [`Signal::caught_up`], even if that happens before the first poll.
     pub fn catching_up(&self) -> Notified<'_> {
         self.caught_up.notified()
     }
 
-    /// The connection has taken in what it had received, or is over: new connections of the same client need not wait for it.
+    /// Wakes waiting connections of the same client, once this one has processed its received data or has closed.
     pub fn caught_up(&self) {
         self.caught_up.notify_waiters();
     }
 
-    /// Waits until something was said.
+    /// Polls for signals, and clears the ones that it returns.
     pub fn poll(&self, cx: &mut Context<'_>) -> Poll<Said> {
         self.waker.register(cx.waker());
         let wake = self.wake.swap(false, Ordering::AcqRel);

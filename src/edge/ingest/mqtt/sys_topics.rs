@@ -1,69 +1,66 @@
-//! What the gateway says of itself under `$SYS`: mosquitto's topics, which dashboards know, and our own. [pure]
+//! Builds the `$SYS` status topics: Mosquitto's standard ones, which dashboards already support, and Tidegate's
+//! own. [pure]
 //!
-//! Names and formats are those of mosquitto(8), "Broker Status", and of `src/sys_tree.c` in mosquitto 2.0: whole
-//! numbers as they are, averages with two decimals, uptime as `123 seconds`. Left out is what we do not count (heap) and
-//! what mosquitto calls deprecated (`clients/active`, `clients/inactive`), but not `messages/stored`, which many still read.
+//! Names and formats follow mosquitto(8), "Broker Status", and `src/sys_tree.c` in Mosquitto 2.0: plain integers,
+//! averages with two decimals, and uptime as `123 seconds`. Heap statistics and Mosquitto's deprecated topics
+//! (`clients/active`, `clients/inactive`) are omitted, except `messages/stored`, which many tools still read.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 const VERSION: &str = concat!("tidegate version ", env!("CARGO_PKG_VERSION"));
 
-/// What is counted, as of one moment.
+/// A snapshot of the broker's counters, from which the `$SYS` topics are computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Clients with a connection.
     pub clients_connected: u64,
-    /// These, and sessions without one.
+    /// Number of sessions, both connected and offline.
     pub clients_total: u64,
-    /// Sessions that ended by expiry, since the start.
+    /// Sessions that have expired since startup.
     pub clients_expired: u64,
-    /// Packets of any type from clients, since the start.
+    /// Packets of any type received since startup.
     pub messages_received: u64,
-    /// Packets of any type to clients, since the start.
+    /// Packets of any type sent since startup.
     pub messages_sent: u64,
-    /// PUBLISH packets from clients, since the start.
+    /// PUBLISH packets received since startup.
     pub publish_received: u64,
-    /// PUBLISH packets to clients, since the start.
+    /// PUBLISH packets sent since startup.
     pub publish_sent: u64,
-    /// Messages that a subscriber did not get, since the start.
+    /// Messages dropped instead of delivered to a subscriber since startup.
     pub publish_dropped: u64,
-    /// Bytes of payload in PUBLISH packets from clients, since the start.
+    /// PUBLISH payload bytes received since startup.
     pub publish_bytes_received: u64,
-    /// Bytes of payload in PUBLISH packets to clients, since the start.
+    /// PUBLISH payload bytes sent since startup.
     pub publish_bytes_sent: u64,
-    /// Bytes from clients, since the start.
+    /// Total bytes received since startup.
     pub bytes_received: u64,
-    /// Bytes to clients, since the start.
+    /// Total bytes sent since startup.
     pub bytes_sent: u64,
-    /// Connections that were accepted, since the start.
+    /// Connections accepted since startup.
     pub sockets: u64,
-    /// CONNECT packets, since the start.
+    /// CONNECT packets received since startup.
     pub connects: u64,
-    /// Messages that are kept: retained ones and those that wait for a client.
+    /// Number of retained messages plus messages queued for clients.
     pub stored_messages: u64,
-    /// Bytes of payload in them.
+    /// Total payload size of the retained and queued messages.
     pub stored_bytes: u64,
-    /// Subscriptions, shared ones included.
+    /// Number of subscriptions, including shared ones.
     pub subscriptions: u64,
-    /// Shared subscriptions.
     pub shared_subscriptions: u64,
-    /// Retained messages.
     pub retained: u64,
 }
 
-/// What is said of a lane.
+/// The values published for one lane under `$SYS/tidegate/lanes/`.
 #[derive(Clone, Copy, Debug)]
 pub struct Lane<'a> {
-    /// Its name.
     pub name: &'a str,
-    /// Events on disk that the cloud has not confirmed.
+    /// Number of events on disk that Pulsar has not confirmed.
     pub backlog_events: u64,
-    /// State of its link, in a word.
+    /// The lane's link state, such as `up` or `down`.
     pub link: &'a str,
 }
 
-/// A topic below `$SYS/broker/` and where its value is from.
+/// A topic under `$SYS/broker/` and the function that computes its value.
 type Source = (&'static str, fn(&Counters) -> u64);
 
 const NUMBERS: [Source; 19] = [
@@ -85,11 +82,11 @@ const NUMBERS: [Source; 19] = [
     ("bytes/sent", |c| c.bytes_sent),
     ("subscriptions/count", |c| c.subscriptions),
     ("shared_subscriptions/count", |c| c.shared_subscriptions),
-    // With the space.
+    // Mosquitto's topic name really contains a space.
     ("retained messages/count", |c| c.retained),
 ];
 
-/// Of these there are averages per minute.
+/// Counters for which per-minute load averages are published.
 const LOADS: [Source; 9] = [
     ("messages/received", |c| c.messages_received),
     ("messages/sent", |c| c.messages_sent),
@@ -102,20 +99,19 @@ const LOADS: [Source; 9] = [
     ("connections", |c| c.connects),
 ];
 
-/// How many per minute, averaged over one, five and fifteen minutes in the way of Unix's load: what is older counts
-/// less, by e for each span.
+/// Exponential moving averages of a per-minute rate over 1, 5 and 15 minutes, like the Unix load average.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Load {
-    /// Per minute, in the order of [`Load::SPANS`].
+    /// The average rates per minute, in the order of [`LoadAverage::SPANS`].
     pub per_minute: [f64; 3],
 }
 
 impl Load {
-    /// Names and lengths, in seconds.
+    /// Topic suffix and length in seconds of each averaging period.
     pub const SPANS: [(&'static str, f64); 3] = [("1min", 60.0), ("5min", 300.0), ("15min", 900.0)];
 
-    /// `more` happened in the time that has passed since the last call.
-    #[allow(clippy::cast_precision_loss)] // a display with two decimals
+    /// Updates the averages with `more` occurrences during the time `elapsed` since the last call.
+    #[allow(clippy::cast_precision_loss)] // published with only two decimals
     pub fn add(&mut self, more: u64, elapsed: Duration) {
         let seconds = elapsed.as_secs_f64();
         if seconds <= 0.0 {
@@ -128,7 +124,7 @@ impl Load {
     }
 }
 
-/// The topics, and what was said last on each.
+/// Tracks the last published value of each `$SYS` topic, so that only changes are published.
 #[derive(Debug, Default)]
 pub struct SysTopics {
     said: HashMap<String, String>,
@@ -139,8 +135,9 @@ pub struct SysTopics {
 }
 
 impl SysTopics {
-    /// Topics and texts that are new or have changed since the last call, to be published with the retain flag.
-    /// To be called every ten seconds or so: as with mosquitto, the most clients at a time are those seen by a call.
+    /// Returns the topics and values that have changed since the last call, to be published as retained messages.
+    ///
+    /// Call this about every ten seconds. As in Mosquitto, `clients/maximum` is sampled only at these calls.
     pub fn update(&mut self, uptime: Duration, counters: Counters, lanes: &[Lane<'_>]) -> Vec<(String, String)> {
         let elapsed = uptime.saturating_sub(self.uptime);
         for (load, (_, count)) in self.loads.iter_mut().zip(LOADS) {
@@ -187,7 +184,7 @@ mod tests {
 
     const S: Duration = Duration::from_secs(1);
 
-    /// Each counter with a value of its own.
+    /// Returns counters that all have distinct values.
     fn sample() -> Counters {
         Counters {
             clients_connected: 3,
@@ -306,7 +303,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-        /// At a constant rate the averages depend on how much time has passed, not on how it was cut.
+        /// At a constant rate, the averages depend on the elapsed time, not on the sampling intervals.
         #[test]
         fn load_does_not_depend_on_how_often_it_is_asked(steps in prop::collection::vec(0_u64..100, 1..50), rate in 0_u64..1000) {
             let mut cut = Load::default();

@@ -1,4 +1,4 @@
-//! A client's byte stream, whatever it came over.
+//! Provides one byte stream type for MQTT clients over TCP, TLS and WebSocket.
 
 use std::io;
 use std::pin::Pin;
@@ -10,24 +10,19 @@ use tokio_rustls::server::TlsStream;
 
 use super::websocket::WebSocket;
 
-/// What a client connects over.
+/// The transport over which a client connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Plain TCP.
     Tcp,
-    /// TLS.
     Tls,
-    /// WebSocket.
     Ws,
-    /// WebSocket over TLS.
     Wss,
 }
 
 impl Kind {
-    /// All of them.
     pub const ALL: [Self; 4] = [Self::Tcp, Self::Tls, Self::Ws, Self::Wss];
 
-    /// For metrics.
+    /// Returns the name used in metric labels and logs.
     pub fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -38,20 +33,16 @@ impl Kind {
     }
 }
 
-/// The bytes of one client. One type for all, so that there is one connection loop.
+/// A client's byte stream. Using one type for all transports keeps the connection loop non-generic.
 pub enum Transport {
-    /// Plain TCP.
     Tcp(TcpStream),
-    /// TLS.
     Tls(Box<TlsStream<TcpStream>>),
-    /// WebSocket.
     Ws(Box<WebSocket<TcpStream>>),
-    /// WebSocket over TLS.
     Wss(Box<WebSocket<TlsStream<TcpStream>>>),
 }
 
 impl Transport {
-    /// Bytes that the kernel has received and nobody has read.
+    /// Returns the number of unread bytes in the kernel's receive buffer.
     pub fn received(&self) -> usize {
         let socket = match self {
             Self::Tcp(socket) => socket,
@@ -59,7 +50,7 @@ impl Transport {
             Self::Ws(websocket) => websocket.get_ref(),
             Self::Wss(websocket) => websocket.get_ref().get_ref().0,
         };
-        // It fails only for what is no socket.
+        // `FIONREAD` fails only if the descriptor is not a socket.
         rustix::io::ioctl_fionread(socket).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX))
     }
 }

@@ -1,5 +1,6 @@
-//! The way of a message into the outbox: mapped, made an event, refused with a reason that its sender can be told.
-//! The listener and the bridges use it alike.
+//! Forwards MQTT messages to the outbox: maps them, builds their events, and turns failures into MQTT reason codes.
+//!
+//! Both the MQTT listener and the bridges use this module.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -21,17 +22,18 @@ use tidegate_mqtt::packet::{QoS, Reason, Version};
 use tidegate_storage::journal::JournalError;
 use tidegate_storage::outbox::{AppendError, Writer};
 
-/// While too much waits for the disk, an append is tried again this often …
+/// Retry interval for an append while the outbox's write queue is full.
 pub const BUSY_RETRY: Duration = Duration::from_millis(5);
 
-/// … and for so long. Its sender waits meanwhile; then it is told to come back.
+/// Maximum time to retry an append while the outbox's write queue is full. After that the message is rejected.
 pub const BUSY_MAX: Duration = Duration::from_secs(5);
 
-/// Maps messages and knows the lanes, as they are configured now. All clones see a change. Cheap to clone.
+/// Converts MQTT messages into outbox events under the current configuration. Cheap to clone, and all clones see
+/// updates.
 #[derive(Clone)]
 pub struct Upstream(Arc<RwLock<Arc<Rules>>>);
 
-/// How messages become events, and where these go, at one moment.
+/// A snapshot of the mappings, lanes and models used to turn messages into events.
 pub struct Rules {
     mapper: Mapper,
     lanes: Arc<Table>,
@@ -41,66 +43,66 @@ pub struct Rules {
     heard: Heard,
 }
 
-/// Where messages come from: made once per connection.
+/// Describes the sender of a connection's messages. Created once per connection.
 #[derive(Clone, Debug)]
 pub struct Origin {
     device: String,
     client: String,
-    /// `Err`: events cannot name their source, and why.
+    /// The default event `source`, or the reason why this client cannot have one.
     source: Result<String, String>,
     named: Named,
 }
 
-/// What is done with the subject that a CloudEvent names, if it is not the one that its topic gives.
+/// How to treat a CloudEvent whose subject differs from the one that its topic maps to.
 #[derive(Clone, Debug)]
 enum Named {
-    /// The topic's is taken: when a will is sent nobody knows any more what its sender may.
+    /// Use the topic's subject. This applies to wills, whose sender's permissions are no longer known.
     Ignored,
-    /// It is taken: a bridge brings the events of another broker's clients.
+    /// Use the event's subject. This applies to bridges, which carry the events of another broker's clients.
     Taken,
-    /// It is taken from who may speak for it. Others are refused, or the topic's is taken where they cannot be told.
+    /// Use the event's subject if the identity may speak for it. Otherwise reject the message, or use the topic's
+    /// subject if the client cannot be told (MQTT 3.1.1 or QoS 0).
     Judged(Gate, Identity, Version),
 }
 
-/// Why a message was not stored.
+/// The reason why a message was not stored in the outbox.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Refused {
-    /// For the sender's program.
+    /// MQTT 5.0 reason code for the acknowledgment.
     pub reason: Reason,
-    /// A sentence for people.
+    /// Human-readable message, used as the reason string and in logs.
     pub text: String,
-    /// Label of the metric.
+    /// The category under which the error is counted in the metrics.
     pub why: Why,
 }
 
-/// The kinds of refusal, for metrics.
+/// The category of a [`ForwardError`], used as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// It cannot be an event.
+    /// The message cannot be converted into a valid event.
     Unfit,
-    /// It is larger than the outbox takes.
+    /// The message exceeds `outbox.max_event` or `mqtt.max_packet`.
     TooLarge,
-    /// The lane's budget or the disk is full.
+    /// The lane's disk budget or the disk itself is full.
     Full,
-    /// Too much waits for the disk.
+    /// Too many events are waiting to be written to disk.
     Busy,
-    /// The disk failed.
+    /// A disk write or sync failed.
     Disk,
     /// The gateway is shutting down.
     Closed,
-    /// More than the sender's quota.
+    /// The sender exceeded its quota.
     Quota,
-    /// It is an event of somebody for whom its sender may not speak.
+    /// The event has a subject that the sender may not use.
     Subject,
 }
 
 impl Why {
-    /// All of them.
     pub const ALL: [Self; 8] =
         [Self::Unfit, Self::TooLarge, Self::Full, Self::Busy, Self::Disk, Self::Closed, Self::Quota, Self::Subject];
 
-    /// For metrics.
+    /// Returns the value of the `reason` metric label.
     pub fn name(self) -> &'static str {
         match self {
             Self::Unfit => "unfit",
@@ -123,57 +125,56 @@ impl From<Unfit> for Refused {
 
 impl From<AppendError> for Refused {
     fn from(e: AppendError) -> Self {
-        // PUBACK and PUBREC have few codes (MQTT 5.0 §3.4.2.1): none for a message that is too large.
+        // PUBACK and PUBREC have no reason code for an oversized message (MQTT 5.0 §3.4.2.1).
         let (why, reason, way_out) = match &e {
             AppendError::Full { .. } | AppendError::OverShare { .. } => {
-                (Why::Full, Reason::QUOTA_EXCEEDED, "nothing was stored; send it again later")
+                (Why::Full, Reason::QUOTA_EXCEEDED, "nothing was stored, retry later")
             }
             AppendError::Busy { .. } => {
-                (Why::Busy, Reason::QUOTA_EXCEEDED, "nothing was stored; send it again in a moment")
+                (Why::Busy, Reason::QUOTA_EXCEEDED, "nothing was stored, retry shortly")
             }
             AppendError::TooLarge { .. } => {
-                (Why::TooLarge, Reason::QUOTA_EXCEEDED, "split it, or raise outbox.max_event")
+                (Why::TooLarge, Reason::QUOTA_EXCEEDED, "split the message, or raise outbox.max_event")
             }
             AppendError::Disk { .. } => {
-                (Why::Disk, Reason::IMPLEMENTATION_SPECIFIC, "it is not acknowledged; send it again later")
+                (Why::Disk, Reason::IMPLEMENTATION_SPECIFIC, "the message is not acknowledged, retry later")
             }
-            AppendError::Closed => (Why::Closed, Reason::IMPLEMENTATION_SPECIFIC, "send it again when it is back"),
+            AppendError::Closed => (Why::Closed, Reason::IMPLEMENTATION_SPECIFIC, "retry after the gateway has restarted"),
         };
         Self { reason, text: format!("{e}; {way_out}"), why }
     }
 }
 
 impl Refused {
-    /// For the broker.
+    /// Converts the error into the [`StoreFailure`] that the broker expects.
     pub fn unstored(&self) -> Unstored {
         Unstored {
             reason: self.reason,
             for_good: matches!(self.why, Why::Unfit | Why::TooLarge),
-            // A full outbox has looked: what it knows by its name needs no room.
+            // `Full` is definite: the outbox checks for a duplicate ID first, and a duplicate needs no space.
             unsure: matches!(self.why, Why::Busy | Why::Disk | Why::Closed),
         }
     }
 
-    /// The message is in a packet of so many bytes, and `mqtt.max_packet` is `max`.
+    /// Returns the error for a message whose packet of `bytes` bytes exceeds `max` (`mqtt.max_packet`).
     pub fn oversized(bytes: usize, max: u32) -> Self {
         let text =
-            format!("its packet has {bytes} bytes, the limit is {max}; split the message, or raise mqtt.max_packet");
+            format!("the packet has {bytes} bytes, the limit is {max}; split the message, or raise mqtt.max_packet");
         Self { reason: Reason::QUOTA_EXCEEDED, text, why: Why::TooLarge }
     }
 
-    /// The journal did not take what must be there before the message.
+    /// Returns the error for a QoS 2 message whose event ID could not be made durable in the journal.
     pub fn unnamed(e: &JournalError) -> Self {
-        Self { reason: Reason::IMPLEMENTATION_SPECIFIC, text: format!("{e}; send it again later"), why: Why::Disk }
+        Self { reason: Reason::IMPLEMENTATION_SPECIFIC, text: format!("{e}; retry later"), why: Why::Disk }
     }
 }
 
 impl Origin {
-    /// The client's id.
     pub fn client(&self) -> &str {
         &self.client
     }
 
-    /// Whose share of the disk is used for messages that come after their client has gone, and for those of a bridge.
+    /// Returns the name whose disk share is charged for messages from a bridge or from a client that has disconnected.
     pub fn sender(&self) -> &str {
         match (&*self.device, &self.named) {
             ("", Named::Taken) => &self.client,
@@ -182,19 +183,20 @@ impl Origin {
         }
     }
 
-    /// The same for messages of `identity`, whose CloudEvents may name those for whom it may speak.
+    /// Allows events to have any subject that `identity` may speak for.
     #[must_use]
     pub fn judged(self, gate: &Gate, identity: &Identity, version: Version) -> Self {
         Self { named: Named::Judged(gate.clone(), identity.clone(), version), ..self }
     }
 
-    /// The same for messages whose CloudEvents may name anybody.
+    /// Allows events to have any subject.
     #[must_use]
     pub fn trusted(self) -> Self {
         Self { named: Named::Taken, ..self }
     }
 
-    /// Judges the subject that `event`, which came with `qos`, names beside `of_topic`.
+    /// Applies the [`SubjectRule`] to an event whose subject differs from `of_topic`, the subject that its topic maps
+    /// to.
     fn judge(&self, event: &mut Event, of_topic: String, qos: QoS) -> Result<(), Refused> {
         match &self.named {
             Named::Ignored => event.subject = Some(of_topic),
@@ -204,13 +206,14 @@ impl Origin {
                 let subject = event.key();
                 gate.refused(identity, &identity::Refused::Subject(subject));
                 let text = format!(
-                    "{:?} may not send events of subject {subject:?}; without one the topic's is taken, {of_topic:?}",
+                    "{:?} may not send events of subject {subject:?}; omit the subject to use the topic's, \
+                     {of_topic:?}",
                     identity.name()
                 );
                 return Err(Refused { reason: Reason::NOT_AUTHORIZED, text, why: Why::Subject });
             }
             Named::Judged(gate, identity, _) => {
-                let text = format!("{}; {of_topic} was taken, the topic's", event.key());
+                let text = format!("{}; used the topic's subject {of_topic} instead", event.key());
                 gate.refused(identity, &identity::Refused::Subject(&text));
                 event.subject = Some(of_topic);
             }
@@ -220,26 +223,28 @@ impl Origin {
 }
 
 impl Upstream {
-    /// For the lanes that `router` has now.
+    /// Creates a forwarder with the mappings of `config` and the current lanes of `router`.
     pub fn new(config: &EdgeConfig, router: &Router, clock: Clock, inference: Inference) -> Self {
         let scoring = Scoring::new(inference, router.clone());
         Self(Arc::new(RwLock::new(Arc::new(Rules::new(config, router, clock, scoring)))))
     }
 
-    /// From here on the mappings of `config`, and the lanes that `router` has now.
+    /// Switches to the mappings of `config` and the current lanes of `router`.
     pub fn set(&self, config: &EdgeConfig, router: &Router) {
         let before = self.rules();
         let rules = Rules::new(config, router, before.clock.clone(), before.scoring.clone());
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
     }
 
-    /// The rules at this moment: one look for messages that came together.
+    /// Returns a snapshot of the current rules. Use one snapshot for all messages of a read.
     pub fn rules(&self) -> Arc<Rules> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Messages of `client` (a client id, a bridge's name), which is `device` (the identity's name; empty: nobody knows). Their
-    /// topics say whose events they are.
+    /// Creates the origin for messages of `client` (a client ID or bridge name), authenticated as `device` (empty if
+    /// anonymous).
+    ///
+    /// By default, the topic determines each event's subject.
     pub fn origin(&self, device: &str, client: &str) -> Origin {
         Origin {
             device: device.to_owned(),
@@ -249,13 +254,15 @@ impl Upstream {
         }
     }
 
-    /// Source and id of the event of a QoS 2 message of `client` that brings none of its own. `None`: there is no such event.
+    /// Returns the `source` and `id` of the event for a QoS 2 message of `client` that has none of its own, or `None`
+    /// if no such event can exist.
     pub fn named(&self, client: &str, name: EventName) -> Option<(String, String)> {
         Some((mapping::source(&self.rules().node, client).ok()?, text_of(name)))
     }
 
-    /// Puts one message on disk. `false`: it stays here. While too much waits for the disk it waits for [`BUSY_MAX`].
-    /// Dropping the future does not undo the append.
+    /// Stores one message in the outbox. Returns `false` if its topic is local only.
+    ///
+    /// Retries for up to [`BUSY_MAX`] while the write queue is full. Dropping the future does not undo the append.
     pub async fn store(&self, origin: &Origin, message: &Message, name: Option<EventName>) -> Result<bool, Refused> {
         let rules = self.rules();
         let Some((writer, event)) = rules.event(origin, message, name)? else { return Ok(false) };
@@ -284,17 +291,17 @@ impl Rules {
         Self { mapper, lanes, node: config.node.id.clone(), clock, scoring, heard }
     }
 
-    /// How topics become events.
     pub fn mapper(&self) -> &Mapper {
         &self.mapper
     }
 
-    /// The models.
     pub fn scoring(&self) -> &Scoring {
         &self.scoring
     }
 
-    /// The event of `message` and the lane for it; `None`: it stays here. `name`: the same for the same message sent again.
+    /// Builds the event for `message` and selects its lane. Returns `None` if the topic is local only.
+    ///
+    /// `name` is an ID that stays the same when the message is retransmitted.
     pub fn event(
         &self,
         origin: &Origin,
@@ -328,7 +335,7 @@ impl Rules {
     }
 }
 
-/// The event id of a QoS 2 message, equal whenever it comes again.
+/// Formats the event ID of a QoS 2 message, which is the same for every retransmission.
 fn text_of(name: EventName) -> String {
     format!("{:016x}-{}", name.session, name.number)
 }
@@ -340,7 +347,8 @@ mod tests {
     use tidegate_mqtt::packet::Properties;
     use tidegate_storage::outbox::testing;
 
-    /// Whoever has gone cannot be asked whether he may speak for another; a bridge's broker has judged its clients.
+    /// A disconnected client's right to publish for another device cannot be checked. A bridged broker has already
+    /// authorized its clients.
     #[tokio::test]
     async fn a_will_is_an_event_of_its_topics_subject_and_a_bridge_brings_anybodys() {
         let (_dir, config) = testing::config(&["telemetry"]);

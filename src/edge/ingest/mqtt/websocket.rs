@@ -1,9 +1,10 @@
-//! MQTT over WebSocket (MQTT 5.0 §6, 3.1.1 §6): the upgrade, and the bytes in binary frames as a plain stream.
+//! Implements MQTT over WebSocket (MQTT 5.0 §6, 3.1.1 §6): performs the upgrade and exposes binary frames as a byte
+//! stream.
 //!
-//! Frames and packets have nothing to do with each other: a packet may span frames and a frame hold many packets. So frames are
-//! taken apart as they come and are never gathered. The crate that does the upgrade would gather whole messages, outside of what
-//! is counted, keep the largest frame's buffer for as long as the connection lives, and queue pongs for a peer that does not read
-//! (tungstenite 0.30, read in its source).
+//! Frame and packet boundaries are independent, so frames are decoded incrementally and never buffered whole.
+//! tungstenite is used only for the upgrade. As seen in its source (0.30), it would buffer whole messages outside our
+//! memory budgets, keep the largest frame's buffer for the life of the connection, and queue pongs for a peer that does
+//! not read.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -19,31 +20,34 @@ use tokio_tungstenite::tungstenite::http::{HeaderValue, Response, StatusCode};
 use crate::ingest::http::browser;
 use tidegate_common::websocket::{Reader, Small};
 
-/// The sub-protocol (MQTT-6.0.0-3).
+/// The WebSocket subprotocol name for MQTT (MQTT-6.0.0-3).
 const PROTOCOL: &str = "mqtt";
 
-/// Most bytes of the request that asks for the upgrade: browsers send cookies.
+/// Maximum size of the HTTP upgrade request in bytes, with room for browser cookies.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// Most payload of a frame to the client: few clients can take a message piece by piece, and what is begun is to be ended.
+/// Maximum payload of an outgoing frame in bytes. Few clients can process a message incrementally, and a started frame
+/// must be completed.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 
-/// A byte stream inside a WebSocket.
+/// A byte stream carried in binary WebSocket frames.
 pub struct WebSocket<S> {
     stream: S,
     reader: Reader,
-    /// What came behind the request.
+    /// Bytes that arrived together with the upgrade request and are not consumed yet.
     early: Vec<u8>,
-    /// Goes out before all else.
+    /// A frame header or control frame that must be written before anything else.
     out: Small,
-    /// What is left of the payload of the frame that has begun.
+    /// Number of payload bytes still to write for the current frame.
     frame_left: usize,
-    /// A control frame that waits for the end of that. A later one takes its place.
+    /// A control frame to send once the current frame is complete. A newer one replaces it.
     answer: Option<Small>,
     closing: bool,
 }
 
-/// Upgrades `stream`; `true`: for a page of another site. Errors: a request that is no upgrade, or does not offer the sub-protocol `mqtt`; the latter has been answered.
+/// Performs the WebSocket upgrade. The returned flag is `true` if the request came from a page of another site.
+///
+/// Fails if the request is not an upgrade, or, after a 400 response, if it does not offer the subprotocol `mqtt`.
 pub async fn accept<S>(mut stream: S) -> io::Result<(WebSocket<S>, bool)>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -54,7 +58,7 @@ where
             break parsed;
         }
         if head.len() >= REQUEST_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the request for an upgrade is too long"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the WebSocket upgrade request is too long"));
         }
         let room = REQUEST_BYTES_MAX - head.len();
         if (&mut stream).take(room as u64).read_buf(&mut head).await? == 0 {
@@ -84,7 +88,7 @@ where
     Ok((socket, browser::is_foreign_page(request.headers())))
 }
 
-/// The client must offer `mqtt`, and is told that it was chosen (MQTT-6.0.0-3, MQTT-6.0.0-4).
+/// Returns `true` if the client offers the subprotocol `mqtt`, as it must (MQTT-6.0.0-3, MQTT-6.0.0-4).
 fn offers(request: &Request) -> bool {
     let offers = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|v| v.to_str().ok());
     offers.flat_map(|v| v.split(',')).any(|offer| offer.trim() == PROTOCOL)
@@ -105,7 +109,8 @@ impl<S> WebSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> WebSocket<S> {
-    /// Takes what was read apart: what of it from `start` is payload stays in `buf`. `true`: the peer has closed.
+    /// Decodes the frames in `buf` from `start` in place, leaving only their payload. Returns `true` if the peer sent a
+    /// close frame.
     fn take_apart(&mut self, buf: &mut ReadBuf<'_>, start: usize, cx: &mut Context<'_>) -> io::Result<bool> {
         let fed = self.reader.feed(&mut buf.filled_mut()[start..]).map_err(|fault| {
             (self.answer, self.closing) = (Some(Small::refusal(fault)), true);
@@ -128,14 +133,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocket<S> {
         Ok(fed.closed)
     }
 
-    /// Writes the control frame that waits, if there is one. A client that has closed gets none, and what it sent before is still read.
+    /// Tries to write the pending control frame. Errors are ignored, so that data from a client that has already closed
+    /// can still be read.
     fn try_answer(&mut self, cx: &mut Context<'_>) {
         if self.answer.is_some() {
             let _ = self.poll_answer(cx);
         }
     }
 
-    /// Writes the control frame that waits, if no other frame has begun.
+    /// Writes the pending control frame, unless a data frame is partially written.
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_out(cx))?;
         if self.frame_left == 0
@@ -148,7 +154,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocket<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes what goes before all else.
+    /// Writes the bytes buffered in `out`.
     fn poll_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.out.left().is_empty() && self.frame_left == 0 {
             let n = ready!(Pin::new(&mut self.stream).poll_write(cx, self.out.left()))?;
@@ -186,7 +192,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WebSocket<S> {
-    /// Once a part of `buf` was announced in a frame, the next calls must go on with it: a frame cannot be taken back.
+    /// Writes `buf` as a binary frame. After a partial write the caller must continue with the same data, because the
+    /// frame header has announced its length.
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = &mut *self;
         if this.frame_left == 0 {
@@ -220,7 +227,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WebSocket<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // In the middle of a frame there is nothing to say.
+        // The close frame is not sent if a data frame is only partially written.
         if !std::mem::replace(&mut self.closing, true) {
             self.answer = Some(Small::goodbye());
         }

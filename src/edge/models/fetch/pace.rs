@@ -1,51 +1,55 @@
-//! How many messages of a pack are asked for ahead: as many as the link needs to be kept busy. [pure]
+//! Chooses how many pack messages to request in advance, just enough to keep the link busy. [pure]
 //!
-//! Whatever was asked for when the process is killed travels again. So on a slow link, where one piece takes longer than
-//! the question for the next one, one at a time is asked for: that keeps it nearly as busy.
+//! Messages in flight when the process is killed are transferred again. On a slow link, where a piece takes longer than
+//! a round trip, one message at a time is requested, which keeps the link almost as busy.
 
 use std::time::Duration;
 
 use super::AHEAD_MAX;
 
-/// A link is fast from so many bytes per second on: a piece then comes within a tenth of a second, which is not much longer
-/// than a small machine needs to prove and write one, and what a kill costs is not half a second of the link.
+/// Throughput in bytes per second above which the full prefetch depth is used.
+///
+/// At this rate a piece arrives within 0.1 s, not much longer than a small machine needs to verify and write it. A kill
+/// then wastes less than 0.5 s of transfer.
 pub const FAST_BYTES_PER_S: u64 = 2_500_000;
 
-/// What is known of a link.
+/// Estimates the prefetch depth from the measured round-trip time and throughput.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Shortest time from a question without data to its answer.
+    /// Shortest observed round-trip time of a request without payload.
     round_trip: Option<Duration>,
     ahead: u32,
 }
 
 impl Default for Pace {
-    /// Slow, until something is known.
+    /// Assumes a slow link until there are measurements.
     fn default() -> Self {
         Self { round_trip: None, ahead: 1 }
     }
 }
 
 impl Pace {
-    /// Messages that may be on their way.
+    /// Returns the number of messages that may be in flight.
     pub fn ahead(&self) -> u32 {
         self.ahead
     }
 
-    /// A question without data was answered after this time, with nothing else on the way.
+    /// Records the round-trip time of a request without payload on an otherwise idle connection.
     pub fn answered(&mut self, took: Duration) {
         self.round_trip = Some(self.round_trip.map_or(took, |before| before.min(took)));
     }
 
-    /// A message of `bytes` was waited for so long: since it was asked for, or since the one before it was done with, if
-    /// that was later. `alone`: nothing else was on the way when it was asked for, so the round trip is in that time.
-    /// One more or one fewer at a time: a link may hold back some bytes and then send them at once.
+    /// Adjusts the depth after a message of `bytes` has arrived.
+    ///
+    /// `waited` counts from the request or from the end of the previous message, whichever is later. `alone` means that
+    /// nothing else was in flight, so `waited` includes a round trip. The depth changes by at most one, because links
+    /// may deliver in bursts.
     pub fn came(&mut self, bytes: u64, waited: Duration, alone: bool) {
         let round_trip = self.round_trip.unwrap_or_default();
         let took = if alone { waited.saturating_sub(round_trip) } else { waited };
-        // Whatever the round trip is: a measure of it on a busy machine makes no link fast.
+        // Ignore the round trip here: an inflated measurement on a busy machine must not make the link look fast.
         let is_fast = u128::from(bytes) * 1_000_000 >= u128::from(FAST_BYTES_PER_S) * waited.as_micros();
-        // Whole ones that come within a round trip, in which nothing would be asked for.
+        // Number of whole messages that could arrive during one otherwise idle round trip.
         let within = u32::try_from(round_trip.as_micros() / took.as_micros().max(1)).unwrap_or(AHEAD_MAX);
         let wanted = if is_fast { AHEAD_MAX } else { within.saturating_add(1).min(AHEAD_MAX) };
         self.ahead = wanted.clamp(self.ahead.saturating_sub(1), self.ahead + 1);
@@ -61,14 +65,14 @@ mod tests {
 
     const PIECE: u64 = PIECE_BYTES_MAX as u64;
 
-    /// Fetches pieces over a link, each asked for as the pace allows; bytes per second, and the most that were on the way
-    /// once the link was known. A piece is written in no time.
+    /// Simulates a paced download in which writes take no time. Returns bytes per second and the peak number of pieces
+    /// in flight once the link was measured.
     fn fetched(bytes_per_s: u64, round_trip: Duration, pieces: usize) -> (f64, u32) {
         let piece = Duration::from_secs_f64(PIECE as f64 / bytes_per_s as f64);
         let mut pace = Pace::default();
         pace.answered(round_trip);
         let (mut now, mut link_free, mut most) = (Duration::ZERO, Duration::ZERO, 0);
-        // Asked for at, comes at, alone.
+        // (request time, arrival time, whether it was the only request)
         let mut on_the_way = std::collections::VecDeque::new();
         let mut done_at = Duration::ZERO;
         let (mut asked, mut come) = (0, 0);
@@ -100,7 +104,7 @@ mod tests {
             let round_trip = Duration::from_millis(round_trip_ms);
             let (reached, most) = fetched(bytes_per_s, round_trip, 60);
             let piece = PIECE as f64 / bytes_per_s as f64;
-            // What asking for as many as ever would reach, but for the first round trips.
+            // The throughput with the maximum read-ahead, ignoring the first round trips.
             let best = f64::min(bytes_per_s as f64, f64::from(AHEAD_MAX) * PIECE as f64 / (piece + round_trip.as_secs_f64()));
             prop_assert!((1..=AHEAD_MAX).contains(&most));
             prop_assert!(reached >= 0.45 * best, "{reached} of {best} bytes/s with {most} ahead");
@@ -128,7 +132,7 @@ mod tests {
             pace.came(PIECE, Duration::from_millis(170), false);
             assert_eq!(pace.ahead(), expected);
         }
-        // Small ones say nothing of speed where the round trip is all they take.
+        // Small pieces that take only a round trip reveal nothing about bandwidth.
         let mut pace = Pace::default();
         pace.answered(Duration::from_millis(300));
         (0..4).for_each(|_| pace.came(100, Duration::from_millis(310), true));

@@ -1,51 +1,48 @@
-//! Where in its topic a message of a pack lies, as far as its place tells. [pure]
+//! Estimates the Pulsar entry ID of a pack message from its position in the pack. [pure]
 //!
-//! A pack's messages are sent one after the other and alone, so a topic counts them up: entry by entry in a ledger, and
-//! from 0 in the next one. Replication gives them other ids, and leaves the order. What this says is a guess: who reads
-//! there goes by the place that each message says of itself.
+//! Pack messages are sent in order and without batching, so entry IDs increase by one within a ledger and restart at 0
+//! in the next. Replication changes the IDs but preserves the order. The result is only an estimate, so readers rely on
+//! the position stored in each message.
 
-/// Where a message lies: Pulsar's ledger, and the entry in it.
+/// Pulsar entry ID: a BookKeeper ledger and a zero-based entry within it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Id {
-    /// The ledger.
     pub ledger: u64,
-    /// The entry, from 0.
     pub entry: u64,
 }
 
-/// What is known of a topic.
+/// Known entry IDs of one pack topic, from which other IDs are estimated.
 #[derive(Clone, Copy, Debug)]
 pub struct Places {
-    /// Messages of the pack.
+    /// Total number of messages in the pack.
     places: u32,
-    /// The topic's last message.
+    /// Entry ID of the topic's last message.
     last: Option<Id>,
-    /// A message that was read, and its place.
+    /// Position and entry ID of the most recently read message.
     read: Option<(u32, Id)>,
 }
 
 impl Places {
-    /// Of a pack with so many messages.
     pub fn new(places: u32) -> Self {
         Self { places, last: None, read: None }
     }
 
-    /// The topic's last message is this one.
+    /// Records the entry ID of the topic's last message.
     pub fn ends(&mut self, last: Id) {
         self.last = Some(last);
     }
 
-    /// Whether it is this one, or lies before it.
+    /// Returns whether `id` is at or beyond the topic's last message.
     pub fn is_end(&self, id: Id) -> bool {
         self.last.is_some_and(|last| last <= id)
     }
 
-    /// A message was read.
+    /// Records that the message at position `place` has the entry ID `id`.
     pub fn read(&mut self, place: u32, id: Id) {
         self.read = Some((place, id));
     }
 
-    /// Where the message of `place` should lie; `None`: anywhere. Never behind the last one.
+    /// Estimates the entry ID for a position, capped at the last message. Returns `None` if no estimate is possible.
     pub fn guess(&self, place: u32) -> Option<Id> {
         let last = self.last?;
         let from_end = u64::from(self.places.saturating_sub(1).saturating_sub(place));
@@ -62,7 +59,7 @@ impl Places {
 mod tests {
     use super::*;
 
-    /// The ids of a pack whose topic changed its ledger before these places.
+    /// Returns the message IDs of a pack whose topic starts a new ledger before each position in `changes`.
     fn topic(places: u32, changes: &[u32]) -> Vec<Id> {
         let (mut next, mut ids) = (Id { ledger: 7, entry: 0 }, Vec::new());
         for place in 0..places {

@@ -1,5 +1,7 @@
-//! A reader on the topic of one pack, over a connection of its own: the link that carries events and orders has no model
-//! before it. Whatever goes wrong is an error; whoever reads begins again.
+//! Reads the topic of one model pack from Pulsar.
+//!
+//! The reader has its own connection, so that model data never delays events or control messages. It does not retry:
+//! after any error, the caller must reconnect.
 
 use std::time::{Duration, Instant};
 
@@ -14,38 +16,37 @@ use tidegate_pulsar::wire::entry::Limits;
 use tidegate_pulsar::wire::requests::{self, Start, unexpected};
 use tidegate_pulsar::wire::{Cluster, Connection, Entry, Frame, LinkError};
 
-/// A message that was asked for is here within this, or the reader begins anew: a megabyte at 70 kbit/s.
+/// Timeout for a requested message, enough for one megabyte at 70 kbit/s.
 const MESSAGE_MAX: Duration = Duration::from_secs(120);
 
-/// The cloud sends each message alone.
+/// Decoding limits for an entry. The cloud never batches pack messages.
 const LIMITS: Limits = Limits { bytes: MESSAGE_BYTES_MAX, messages: 1, metadata_bytes: MESSAGE_BYTES_MAX };
 
-/// The entry of a topic that has none: -1 in Java's signed numbers.
+/// Entry ID that Pulsar reports for an empty topic: -1 as a signed Java `long`.
 const NO_ENTRY: u64 = u64::MAX;
 
-/// A message of the topic.
+/// A message read from a pack topic.
 pub struct Message {
-    /// Where it lies.
     pub id: Id,
-    /// It; `None`: it is none that the cloud sends.
+    /// The payload, or `None` if the entry is not a single message within the size limit.
     pub bytes: Option<Bytes>,
 }
 
-/// See the module.
+/// Pulsar reader for one pack topic, with explicit flow control.
 pub struct Reader {
     node: String,
     topic: String,
     connection: Connection,
     consumer: Option<u64>,
-    /// Messages that were asked for and have not come, and since when.
+    /// Number of permits for which no message has arrived yet.
     ahead: u32,
     asked: Instant,
-    /// The shortest time that a question without data took on this connection.
+    /// Shortest round-trip time of a request without payload on this connection.
     round_trip: Duration,
 }
 
 impl Reader {
-    /// Finds the topic's broker, trying the addresses in turn, and connects to it.
+    /// Looks up the topic's broker, trying each configured address in order, and connects to it.
     pub async fn connect(settings: &Settings, topic: &str) -> Result<Self, LinkError> {
         let mut failed = None;
         for address in &settings.addresses {
@@ -71,14 +72,16 @@ impl Reader {
         }
     }
 
-    /// How long the broker takes to answer, with the way there and back, as far as it was asked: the shortest of several
-    /// times, for on a busy machine one alone may be far too long.
+    /// Returns the shortest round-trip time measured so far. A single measurement can be far too long on a busy
+    /// machine.
     pub fn round_trip(&self) -> Duration {
         self.round_trip
     }
 
-    /// Begins at a message, or at the first one; which one is the last by now, `None`: there is none. No message comes
-    /// without a permit.
+    /// Starts reading at entry `at`, or at the beginning, and returns the ID of the topic's last message (`None` if it
+    /// is empty).
+    ///
+    /// Messages arrive only after [`PackReader::permit`].
     pub async fn begin(&mut self, at: Option<Id>) -> Result<Option<Id>, LinkError> {
         self.ahead = 0;
         if let Some(before) = self.consumer.take() {
@@ -92,14 +95,14 @@ impl Reader {
         let answer = self.request("subscribing", reader).await?;
         requests::subscribed(&self.connection.broker, &topic, answer)?;
         self.consumer = Some(consumer);
-        let answer = self.request("asking for the last message", |id| requests::last_message(consumer, id)).await?;
+        let answer = self.request("requesting the last message ID", |id| requests::last_message(consumer, id)).await?;
         let broker = &self.connection.broker;
         let found = requests::last_message_found(broker, &topic, answer)?.ok_or_else(|| unexpected(broker))?;
         let last = found.last_message_id;
         Ok((last.entry_id != NO_ENTRY).then_some(Id { ledger: last.ledger_id, entry: last.entry_id }))
     }
 
-    /// One message more may come.
+    /// Grants the broker a flow permit for one more message.
     pub fn permit(&mut self) {
         let Some(consumer) = self.consumer else { return };
         self.connection.queue(&requests::flow(consumer, 1));
@@ -109,7 +112,7 @@ impl Reader {
         self.ahead += 1;
     }
 
-    /// The next message. Dropped half-way nothing is lost.
+    /// Waits for the next message. Cancel safe.
     pub async fn next(&mut self) -> Result<Message, LinkError> {
         loop {
             let frame = match self.ahead {
@@ -126,7 +129,7 @@ impl Reader {
                 Some(Frame::Entry(entry)) if Some(entry.to.consumer_id) == self.consumer => {
                     self.ahead = self.ahead.saturating_sub(1);
                     self.asked = Instant::now();
-                    // One was let come, and the broker may have counted it for any number.
+                    // The broker may have charged any number of permits for this entry, so return the excess.
                     let others = entry.counted.unwrap_or(1).wrapping_sub(1);
                     for flow in requests::give_back(entry.to.consumer_id, others) {
                         self.connection.queue(&flow);
@@ -137,7 +140,7 @@ impl Reader {
                     let (broker, topic) = (self.connection.broker.clone(), self.topic.clone());
                     return Err(LinkError::Closed { broker, what: "consumer", topic });
                 }
-                // Of a reader before.
+                // Ignore frames for an earlier reader.
                 _ => {}
             }
         }
@@ -155,7 +158,7 @@ impl Reader {
     }
 }
 
-/// An entry that holds one message as it was sent.
+/// Extracts the single message from an entry.
 fn taken(Entry { to, payload, .. }: Entry) -> Message {
     let id = Id { ledger: to.message_id.ledger_id, entry: to.message_id.entry_id };
     let mut messages = payload.and_then(|payload| payload.messages(&LIMITS)).unwrap_or_default();
@@ -174,7 +177,7 @@ mod tests {
 
     const CONSUMER: u64 = 7;
 
-    /// An entry whose producer says that it is a batch of so many.
+    /// Encodes an entry whose metadata claims a batch of `count` messages.
     fn delivered(count: i32) -> BytesMut {
         let id = MessageIdData { ledger_id: 1, entry_id: 0, ..MessageIdData::default() };
         let to = CommandMessage { consumer_id: CONSUMER, message_id: id, ..CommandMessage::default() };

@@ -1,5 +1,7 @@
-//! Fetches one version of a model: its head, then what is lacking of its chunks, piece by piece onto the disk. A lost link
-//! is waited for; dropped at any moment, the next run goes on with what the disk has.
+//! Downloads one model version to disk: first the pack header, then the missing chunks.
+//!
+//! The download waits out a lost link. It can be canceled at any time, and the next attempt resumes from the data on
+//! disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,27 +27,29 @@ use tidegate_fleet::report::Fetching;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::LinkError;
 
-/// What was written is made durable after this at the latest: what a power cut costs on a fast link. On a slow one each
-/// piece is durable before the next one is asked for. A kill costs nothing of what was written.
+/// Maximum interval between syncs on a fast link, and thus the progress lost in a power failure.
+///
+/// On a slow link, each piece is synced before the next is requested. Killing the process loses nothing that was
+/// written.
 const COMMIT_EVERY: Duration = Duration::from_secs(1);
 
-/// After this a fetch gives way, if others wait: going on costs a connection and reading again what is on disk.
+/// Time after which a download yields to other waiting versions. Resuming costs a new connection and a scan of the data
+/// on disk.
 pub const SLICE: Duration = Duration::from_secs(60);
 
-/// What is written and not durable, at most.
+/// Maximum number of bytes written between two syncs.
 const UNCOMMITTED_BYTES_MAX: u64 = 4 << 20;
 
-/// The store, used by one at a time, off the threads that must not wait for a disk.
+/// The model store behind a mutex, accessed on blocking threads.
 #[derive(Clone)]
 pub struct Shared(Arc<Mutex<Store<Files>>>);
 
 impl Shared {
-    /// Shares it.
     pub fn new(store: Store<Files>) -> Self {
         Self(Arc::new(Mutex::new(store)))
     }
 
-    /// Does something with it, to its end also when this is dropped.
+    /// Runs `work` on a blocking thread with the store locked. The work completes even if the future is dropped.
     pub async fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Store<Files>) -> Result<T, StoreError> + Send + 'static,
@@ -60,7 +64,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     tokio::task::spawn_blocking(work).await.map_err(|e| Failed::Later { detail: e.to_string() })
 }
 
-/// What all fetches may take of the link, one after the other. Cheap to clone.
+/// Bandwidth budget shared by all model downloads, which use it one at a time. Cheap to clone.
 #[derive(Clone)]
 pub struct Allowance {
     budget: Arc<tokio::sync::Mutex<Bucket>>,
@@ -69,13 +73,13 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// So many bytes per second, and a second's at once.
+    /// Creates a budget of `bytes_per_s`, with a burst of one second.
     pub fn new(bytes_per_s: u64) -> Self {
         let budget = Arc::new(tokio::sync::Mutex::new(budget(bytes_per_s)));
         Self { budget, origin: Instant::now() }
     }
 
-    /// What the fetch before has left, also if it was dropped half-way.
+    /// Locks the budget for one download, and charges any reservations left by a canceled one.
     async fn begin(&self) -> MutexGuard<'_, Bucket> {
         let mut budget = self.budget.lock().await;
         // Messages that the previous fetch requested may have been sent, so they are charged.
@@ -85,37 +89,33 @@ impl Allowance {
     }
 }
 
-/// Why a version is not here.
+/// Reason why a model download did not complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failed {
-    /// It must not be used, and will not be.
+    /// The version is permanently rejected.
     Refused {
-        /// A code for machines.
+        /// Machine-readable reason code.
         reason: &'static str,
-        /// For people.
         detail: String,
     },
-    /// Its pack is not what it should be. It may still be on its way to this cluster.
+    /// The pack is missing or damaged. It may still be replicating to this cluster.
     Pack {
-        /// A code for machines.
+        /// Machine-readable reason code.
         reason: &'static str,
-        /// For people.
         detail: String,
     },
-    /// This machine cannot now.
+    /// A local, temporary failure, such as a disk error.
     Later {
-        /// For people.
         detail: String,
     },
-    /// It goes on another time: others wait. Why it had not come further, if something kept it.
+    /// The download yielded to other waiting versions and will resume later.
     GaveWay {
-        /// For people; may be empty.
+        /// The error that was blocking progress, or empty if there was none.
         detail: String,
     },
 }
 
 impl Failed {
-    /// For people.
     pub fn detail(&self) -> &str {
         let (Self::Refused { detail, .. }
         | Self::Pack { detail, .. }
@@ -150,38 +150,35 @@ impl std::convert::From<StoreError> for Failed {
     }
 }
 
-/// How far it is, for whoever looks.
+/// Progress of the current model download, for status reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Which version, and how much of it is here.
+    /// The version being downloaded and the number of bytes already on disk.
     pub fetching: Option<(Version, Fetching)>,
-    /// Why it does not go on, in words.
+    /// Human-readable reason why the download is stalled, if it is.
     pub waits_for: Option<String>,
 }
 
-/// What is to be fetched, and how.
+/// Parameters of one model download.
 pub struct Job {
-    /// Where to.
     pub store: Shared,
-    /// Where from.
     pub link: Settings,
-    /// What.
     pub assigned: ModelAssigned,
-    /// Who may have signed it.
+    /// Keys that are trusted to sign the manifest.
     pub trust: Arc<Trust>,
-    /// The versions that are assigned, of all models.
+    /// Assigned versions of all models, which must not be evicted.
     pub keep: BTreeSet<Version>,
-    /// What it must be, if that matters here.
+    /// Required model format, if this gateway needs a specific one.
     pub format: Option<Format>,
-    /// How fast.
     pub allowance: Allowance,
-    /// How far it is.
     pub progress: watch::Sender<Progress>,
-    /// Others wait: it gives way to them after [`SLICE`].
+    /// Whether other versions are waiting. If so, the download yields after [`SLICE`].
     pub others: watch::Receiver<bool>,
 }
 
-/// Fetches it, unless it is here; whole and proven then. Waits for a link as long as it takes, or until others wait.
+/// Downloads the assigned version unless it is already on disk, and verifies it.
+///
+/// Waits indefinitely for the link, unless other versions are waiting.
 pub async fn fetch(job: &Job) -> Result<Proven, Failed> {
     let mut budget = job.allowance.begin().await;
     let mut run = Run { job, begun: Instant::now(), backoff: Backoff::default() };
@@ -193,7 +190,7 @@ pub async fn fetch(job: &Job) -> Result<Proven, Failed> {
     });
     let (signed, index) = match here.await?.map(|head| run.check(head)) {
         Some(Ok(checked)) => checked,
-        // What lies on the disk may be of another manifest, or damaged.
+        // The header on disk is missing, damaged, or belongs to another manifest.
         None | Some(Err(_)) => {
             let head = run.head(&mut budget).await?;
             run.check(head)?
@@ -215,16 +212,16 @@ struct Run<'j> {
     backoff: Backoff,
 }
 
-/// A reader on a pack.
+/// An open reader on a pack, with the timing of its requests.
 struct Reading {
     pack: u64,
     epoch: u64,
     reader: Reader,
-    /// It has given the topic's last message.
+    /// Whether the topic's last message has been received.
     ended: bool,
-    /// Of each message on its way: when it was asked for, and whether alone.
+    /// For each message in flight: the request time, and whether nothing else was in flight then.
     asked: VecDeque<(Instant, bool)>,
-    /// When the message before was done with.
+    /// Time at which processing of the previous message finished.
     done: Instant,
 }
 
@@ -234,7 +231,7 @@ impl Reading {
         self.reader.permit();
     }
 
-    /// A message was written.
+    /// Updates the reader and the entry locator after a message was written to disk.
     fn done_with(&mut self, content: Content, id: Id, places: &mut Places) {
         if let Content::Place { place, .. } = content {
             places.read(place, id);
@@ -243,7 +240,7 @@ impl Reading {
         self.done = Instant::now();
     }
 
-    /// Notes how long a message of `bytes` was waited for.
+    /// Reports the wait time of a message of `bytes` to the prefetch estimator.
     fn came(&mut self, pace: &mut Pace, bytes: u64) {
         if let Some((asked, alone)) = self.asked.pop_front() {
             pace.came(bytes, asked.max(self.done).elapsed(), alone);
@@ -256,7 +253,7 @@ impl Run<'_> {
         u64::try_from(self.job.allowance.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Whether it has been at it long enough, with others waiting.
+    /// Returns whether the time slice is used up and other versions are waiting.
     fn gives_way(&self) -> bool {
         self.begun.elapsed() >= SLICE && *self.job.others.borrow()
     }
@@ -271,7 +268,7 @@ impl Run<'_> {
         self.job.progress.send_replace(Progress { fetching, waits_for: None });
     }
 
-    /// The link is lost, or there is none: after a while it is tried again. A topic that is not there is no broken link.
+    /// Handles a link error by backing off before the next attempt. A missing topic is a pack error instead.
     async fn wait(&mut self, error: LinkError) -> Result<(), Failed> {
         if let LinkError::Refused { code: ServerError::TopicNotFound, .. } = error {
             return Err(Failed::pack("pack-missing", error));
@@ -279,7 +276,7 @@ impl Run<'_> {
         let text = error.to_string();
         if self.job.progress.borrow().waits_for.as_ref() != Some(&text) {
             let (name, version) = (&self.job.assigned.name, self.job.assigned.version);
-            tracing::info!(%name, version, "fetching a model: {text}; trying again");
+            tracing::info!(%name, version, "model download failed, retrying: {text}");
         }
         self.job.progress.send_modify(|progress| progress.waits_for = Some(text.clone()));
         if self.gives_way() {
@@ -294,14 +291,15 @@ impl Run<'_> {
         self.wait(error).await
     }
 
-    /// Whether it is what was assigned, signed by who may.
+    /// Verifies the manifest's signature, and checks that manifest and index match the assignment.
     fn check(&self, head: Head) -> Result<(Signed, Index), Failed> {
         let signed = Signed::verify(&head.manifest, &self.job.trust)
             .map_err(|e| Failed::Refused { reason: e.code(), detail: e.to_string() })?;
         let (manifest, assigned) = (signed.manifest(), &self.job.assigned);
         if (&manifest.name, manifest.version, signed.digest()) != (&assigned.name, assigned.version, assigned.digest) {
             let detail = format!(
-                "the pack of version {} of {} has the manifest {} of version {} of {}, and {} is assigned; assign what was published",
+                "the pack for version {} of {} contains manifest {} (version {} of {}), but manifest {} is assigned; \
+                 assign the published manifest",
                 assigned.version,
                 assigned.name,
                 signed.digest(),
@@ -314,8 +312,8 @@ impl Run<'_> {
         if self.job.format.is_some_and(|format| format != manifest.format) {
             let (name, version) = (&manifest.name, manifest.version);
             let detail = format!(
-                "version {version} of {name} is signed as opaque, and an [[inference]] of this gateway names it; publish it as \
-                 onnx, or take it out of [[inference]]"
+                "version {version} of {name} is signed as opaque, but an [[inference]] section of this gateway uses \
+                 it; publish it as onnx, or remove it from [[inference]]"
             );
             return Err(Failed::Refused { reason: "not-onnx", detail });
         }
@@ -339,7 +337,7 @@ impl Run<'_> {
         let mut parts = HeadReader::default();
         loop {
             while let Err(until_ms) = reserve(budget, self.now_ms()) {
-                // Nothing else is held: there is a time.
+                // No other reservation is held here, so `until_ms` is always set.
                 sleep_until(self.until(until_ms).unwrap_or_else(Instant::now)).await;
             }
             reader.permit();
@@ -351,23 +349,23 @@ impl Run<'_> {
                 Some(Ok(pack::Message { place, body: Body::Head(part), .. })) if place >= parts.next() => {
                     parts.push(place, part)
                 }
-                // One that was sent twice.
+                // Ignore a duplicate header message.
                 Some(Ok(pack::Message { body: Body::Head(_), .. })) => Ok(None),
-                Some(Ok(_)) | None => Err(pack::PackError::Damaged("its head is not where it should be")),
+                Some(Ok(_)) | None => Err(pack::PackError::Damaged("the pack does not start with a header")),
                 Some(Err(e)) => Err(e),
             };
             match whole {
                 Ok(Some(head)) => return Ok(Ok(head)),
                 Ok(None) if message.id >= last => {
-                    return Ok(Err(Failed::pack("pack-incomplete", format!("{topic} ends within its head"))));
+                    return Ok(Err(Failed::pack("pack-incomplete", format!("the pack in {topic} ends before its header is complete"))));
                 }
                 Ok(None) => self.backoff.reset(),
-                Err(e) => return Ok(Err(Failed::pack("pack-damaged", format!("{topic}: {e}")))),
+                Err(e) => return Ok(Err(Failed::pack("pack-damaged", format!("cannot read the pack in {topic}: {e}")))),
             }
         }
     }
 
-    /// Fetches what is lacking.
+    /// Downloads the missing pieces and writes them to `assembling`.
     async fn pieces(
         &mut self,
         mut assembling: Assembling<Files>,
@@ -388,7 +386,7 @@ impl Run<'_> {
             match (fetch.poll(self.now_ms()), &mut reading) {
                 (Action::Done, _) => return Ok(assembling),
                 (Action::GiveUp { pack }, _) => {
-                    let detail = format!("{} does not have what the index says, or has it damaged", self.topic(pack));
+                    let detail = format!("the pack in {} is damaged or lacks chunks that the index lists", self.topic(pack));
                     return Err(Failed::pack("pack-damaged", detail));
                 }
                 (Action::Read { epoch, pack, from }, before) => {
@@ -438,7 +436,7 @@ impl Run<'_> {
                         self.show(of_bytes.saturating_sub(lacking), of_bytes);
                     }
                 },
-                // Neither comes without a reader; a new one would be asked for.
+                // These actions require a reader. Reporting a lost link makes the state machine open one.
                 (Action::Permit { .. } | Action::Wait { .. }, None) => fetch.handle(Event::Lost),
             }
         }
@@ -448,7 +446,8 @@ impl Run<'_> {
         until_ms.map(|until_ms| self.job.allowance.origin + Duration::from_millis(until_ms))
     }
 
-    /// Begins to read a pack, on the connection before if that is the pack's; `None`: the topic is empty.
+    /// Starts reading a pack, reusing the previous connection if it belongs to the same pack. Returns `None` if the
+    /// topic is empty.
     async fn read(
         &self,
         before: Option<Reading>,
@@ -468,7 +467,7 @@ impl Run<'_> {
             let at = guess(places);
             let Some(last) = reader.begin(at).await? else { return Ok(None) };
             places.ends(last);
-            // What the first one begins with is told by the end, which nobody knew.
+            // On a new connection, the last entry ID was unknown until now. Start again if it changes the estimate.
             if !std::mem::take(&mut at_first) || guess(places) == at {
                 let (asked, done) = (VecDeque::new(), Instant::now());
                 return Ok(Some(Reading { pack, epoch, reader, ended: false, asked, done }));
@@ -478,10 +477,10 @@ impl Run<'_> {
 }
 
 fn missing(topic: &str) -> Failed {
-    Failed::pack("pack-missing", format!("{topic} is empty; publish the version again"))
+    Failed::pack("pack-missing", format!("the pack topic {topic} is empty; publish the version again"))
 }
 
-/// The next message, unless the time comes first.
+/// Waits for the next message. Returns `None` if `until` passes first.
 async fn next(reader: &mut Reader, until: Option<Instant>) -> Option<Result<Message, LinkError>> {
     match until {
         Some(until) => timeout_at(until, reader.next()).await.ok(),
@@ -491,9 +490,9 @@ async fn next(reader: &mut Reader, until: Option<Instant>) -> Option<Result<Mess
 
 type Taken = (Assembling<Files>, Content, u64);
 
-/// Writes what a message brings, and says how many bytes are lacking then.
+/// Writes the chunks in `message` to disk. Also returns the number of bytes that are still missing.
 fn take(mut assembling: Assembling<Files>, pack: u64, message: &Message, commit: bool) -> Result<Taken, Failed> {
-    let failed = |e: std::io::Error| Failed::Later { detail: format!("a model cannot be written: {e}") };
+    let failed = |e: std::io::Error| Failed::Later { detail: format!("cannot write the model to disk: {e}") };
     let mut content = match message.bytes.as_deref().map(pack::decode) {
         Some(Ok(pack::Message { place, body: Body::Piece(piece), .. })) => {
             assembling.write(&piece).map_err(failed)?;
@@ -516,13 +515,13 @@ fn take(mut assembling: Assembling<Files>, pack: u64, message: &Message, commit:
 mod tests {
     use super::*;
 
-    /// While several models wait, they take turns of a minute; another assignment ends one with a message on its way.
+    /// Waiting models take one-minute turns, and a new assignment can end a turn while a message is in flight.
     #[tokio::test]
     async fn a_fetch_begins_with_what_the_one_before_has_left_of_the_allowance() {
         let allowance = Allowance::new(1000);
         assert_eq!(reserve(&mut *allowance.begin().await, 0), Ok(()));
         let mut next = allowance.begin().await;
-        let full_ms = RESERVE_BYTES; // at a byte each
+        let full_ms = RESERVE_BYTES; // one byte per millisecond
         assert_eq!(reserve(&mut next, 0), Err(Some(full_ms)));
         assert_eq!(reserve(&mut next, full_ms), Ok(()));
     }

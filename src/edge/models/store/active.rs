@@ -1,21 +1,22 @@
-//! The record of which version a gateway uses, and which one before. [pure]
+//! On-disk record of a model's active version and its predecessors. [pure]
 
-/// Largest record, in bytes.
+/// Maximum size of the encoded record in bytes.
 pub const ACTIVE_BYTES_MAX: usize = 160;
 
-/// Which version is used.
+/// The active version of a model and the two versions that were active before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Active {
-    /// The one that `current` leads to.
+    /// The active version, which the `current` symlink points to.
     pub current: Option<u64>,
-    /// The one that a rollback leads to.
+    /// The version that a rollback restores.
     pub previous: Option<u64>,
-    /// The one before that: where a rollback leads after the gateway has gone back by itself. Nothing keeps it on the disk.
+    /// The version before `previous`, which becomes the rollback target after an automatic revert. It is not protected
+    /// from eviction.
     pub before: Option<u64>,
 }
 
 impl Active {
-    /// With `version` in use.
+    /// Returns the record after activating `version`.
     pub fn with(self, version: u64) -> Self {
         match self.current {
             Some(current) if current == version => self,
@@ -23,30 +24,31 @@ impl Active {
         }
     }
 
-    /// One back. What was left is not the way back: it was left for a reason.
+    /// Returns the record after a rollback. The abandoned version is dropped, so that a second rollback cannot restore
+    /// it.
     pub fn back(self) -> Option<Self> {
         self.previous.map(|previous| Self { current: Some(previous), previous: self.before, before: None })
     }
 
-    /// Without the versions that are not there any more: whom `there` does not know.
+    /// Returns the record without the versions for which `there` returns `false`.
     pub fn restricted(self, there: impl Fn(u64) -> bool) -> Self {
         let mut left =
             [self.current, self.previous, self.before].into_iter().flatten().filter(|version| there(*version));
         Self { current: left.next(), previous: left.next(), before: left.next() }
     }
 
-    /// Whether it names `version` as one that must stay on the disk.
+    /// Returns whether `version` is the current or previous one, and so must stay on disk.
     pub fn names(self, version: u64) -> bool {
         self.current == Some(version) || self.previous == Some(version)
     }
 
-    /// Each version once.
+    /// Clears `before` if it repeats `current` or `previous`.
     fn tidy(self) -> Self {
         let before = self.before.filter(|_| self.before != self.current && self.before != self.previous);
         Self { before, ..self }
     }
 
-    /// As bytes: one line; 0 stands for none. The second form only where the first has no room.
+    /// Encodes the record as one line, with 0 for no version. Format 2 is used only if `before` is set.
     pub fn encode(self) -> Vec<u8> {
         let (current, previous) = (self.current.unwrap_or(0), self.previous.unwrap_or(0));
         let line = match self.before {
@@ -57,7 +59,7 @@ impl Active {
         format!("{line} crc={crc:08x}\n").into_bytes()
     }
 
-    /// Reads bytes; `None`: they are not what was written.
+    /// Decodes a record. Returns `None` if it is malformed or the checksum does not match.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(bytes).ok()?;
         let mut fields = text.trim_end().split(' ').skip(1);
@@ -109,14 +111,14 @@ mod tests {
         assert_eq!(one.with(2), two);
         assert_eq!(two.restricted(|version| version == 1), one);
         assert_eq!(two.restricted(|_| false), Active::default());
-        // A version that was taken back leaves the way back that there was before it.
+        // Reverting a version restores the rollback target from before it.
         let three = two.with(3);
         assert_eq!((three.back(), three.back().and_then(Active::back)), (Some(two), Some(one)));
         assert_eq!(
             three.restricted(|version| version != 2),
             Active { current: Some(3), previous: Some(1), before: None }
         );
-        // Each version once, and only those that can be needed stay.
+        // Each version appears once, and only versions that may be needed are kept.
         assert_eq!(one.with(2).with(1), Active { current: Some(1), previous: Some(2), before: None });
         assert!(three.names(3) && three.names(2) && !three.names(1));
         let written = b"tidegate-model 1 current=2 previous=1 crc=";

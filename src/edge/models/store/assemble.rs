@@ -1,4 +1,5 @@
-//! A version that is being assembled on disk: every chunk is proven before it is written, and again before it counts.
+//! Assembles a model version on disk. Each chunk is verified before it is written, and again before the version is
+//! accepted.
 
 use std::io;
 use std::path::Path;
@@ -12,29 +13,29 @@ use tidegate_fleet::index::Index;
 use tidegate_fleet::manifest::Manifest;
 use tidegate_fleet::pack::Piece;
 
-/// A version that is being assembled. Dropping it loses nothing that was committed; beginning again goes on with it.
+/// A model version that is being written to disk. Committed data survives a drop, and the next attempt resumes from it.
 ///
-/// A piece counts at once, and is durable after [`Assembling::commit`]. Committing after every piece, a power cut loses
-/// the piece under way; a slow disk may rather commit once a second.
+/// A written piece counts immediately but is durable only after [`PartialVersion::commit`]. With a commit after every
+/// piece, a power failure loses only the piece in flight. On a slow disk, one commit per second may be preferable.
 pub struct Assembling<D: Disk> {
     disk: D,
     data: D::File,
     wanted: Wanted,
-    /// The chunks that are here, by the number of the entry.
+    /// Whether each chunk is on disk, indexed by entry number.
     has: Vec<bool>,
     uncommitted: u64,
-    /// A sync failed: what was written may be anywhere.
+    /// Set after a failed sync, when the state of the written data is unknown.
     failed: bool,
     manifest: Manifest,
     _claim: Claim,
 }
 
-/// Where the chunks go.
+/// Maps chunk hashes to their offsets in the model file.
 struct Wanted {
     index: Arc<Index>,
-    /// Of each entry, in bytes from the file's beginning.
+    /// Byte offset of each index entry in the file.
     offsets: Vec<u64>,
-    /// The numbers of the entries, in the order of their hashes.
+    /// Entry numbers, sorted by chunk hash.
     by_hash: Vec<u32>,
 }
 
@@ -47,7 +48,7 @@ impl Wanted {
         Self { index, offsets, by_hash }
     }
 
-    /// The numbers of the entries of this chunk.
+    /// Returns the numbers of all entries with this chunk hash.
     fn of(&self, hash: Hash) -> &[u32] {
         let entries = self.index.entries();
         let hash_of = |number: &u32| entries.get(*number as usize).map(|entry| entry.hash);
@@ -65,28 +66,28 @@ impl<D: Disk> Assembling<D> {
         Self { disk, data, wanted, has, uncommitted: 0, failed: false, manifest, _claim: claim }
     }
 
-    /// The version's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// What is lacking.
+    /// Returns the plan for downloading the chunks that are still missing.
     pub fn plan(&self) -> Plan {
         Plan::of(&self.wanted.index, |number| self.has.get(number as usize).is_some_and(|has| *has))
     }
 
-    /// Whether nothing is lacking.
+    /// Returns whether all chunks have been written.
     pub fn is_full(&self) -> bool {
         self.has.iter().all(|has| *has)
     }
 
-    /// Bytes that were written and not committed.
     pub fn uncommitted(&self) -> u64 {
         self.uncommitted
     }
 
-    /// Writes the chunks of `piece` that are lacking, wherever they occur; how many of its chunks were. If none was, and
-    /// the plan still wants the piece's place, the piece is not what the index says. Blocks on the disk.
+    /// Writes the missing chunks of `piece` at all their offsets, and returns how many were missing. Performs blocking
+    /// I/O.
+    ///
+    /// If the result is 0 and the plan still needs the piece's position, the piece does not match the index.
     pub fn write(&mut self, piece: &Piece) -> io::Result<usize> {
         let mut lacking = 0;
         for (hash, bytes) in piece.chunks() {
@@ -95,8 +96,9 @@ impl<D: Disk> Assembling<D> {
         Ok(lacking)
     }
 
-    /// Makes durable what was written. After an error only beginning again helps, which looks what the disk has. Blocks on
-    /// the disk.
+    /// Syncs the written data to disk. Performs blocking I/O.
+    ///
+    /// After an error, the assembly must be restarted, which rescans the file.
     pub fn commit(&mut self) -> io::Result<()> {
         if self.uncommitted > 0 { self.sync() } else { self.check_not_failed() }
     }
@@ -110,12 +112,13 @@ impl<D: Disk> Assembling<D> {
 
     fn check_not_failed(&self) -> io::Result<()> {
         match self.failed {
-            true => Err(io::Error::other("an earlier sync of it failed; it must be begun again")),
+            true => Err(io::Error::other("an earlier sync of the model file failed; restart the download")),
             false => Ok(()),
         }
     }
 
-    /// Writes a chunk wherever it is lacking; whether it was anywhere. `bytes` have this hash.
+    /// Writes a chunk at every offset where it is missing, and returns whether there was one. `bytes` must match
+    /// `hash`.
     fn put(&mut self, hash: Hash, bytes: &[u8]) -> io::Result<bool> {
         self.check_not_failed()?;
         let mut lacking = false;
@@ -125,7 +128,7 @@ impl<D: Disk> Assembling<D> {
             let (Some(entry), Some(offset)) = (entry, self.wanted.offsets.get(number)) else { continue };
             let Some(has) = self.has.get_mut(number).filter(|has| !**has) else { continue };
             if entry.length as usize != bytes.len() {
-                continue; // the index lies
+                continue; // the index has the wrong length for this chunk
             }
             self.disk.write_at(&self.data, *offset, bytes)?;
             self.uncommitted += bytes.len() as u64;
@@ -135,7 +138,7 @@ impl<D: Disk> Assembling<D> {
         Ok(lacking)
     }
 
-    /// Looks which chunks are there, on the disk: also what a process wrote that did not live to commit it.
+    /// Scans the file for valid chunks, including those that a crashed process wrote but did not commit.
     pub(super) fn look(&mut self) -> io::Result<()> {
         self.sync()?;
         self.disk.forget(&self.data)?;
@@ -149,9 +152,10 @@ impl<D: Disk> Assembling<D> {
         Ok(())
     }
 
-    /// Copies the lacking chunks that a file has, of which `index` is; whatever that file really holds.
+    /// Copies missing chunks from another version's file, which `index` describes. Each chunk is verified, so that file
+    /// may be corrupt.
     pub(super) fn copy_from(&mut self, path: &Path, index: &Index) -> io::Result<()> {
-        // A version that cannot be read lends nothing.
+        // Skip an unreadable version. Its chunks are downloaded instead.
         let Ok(file) = self.disk.open(path) else { return Ok(()) };
         let mut buffer = Vec::new();
         for (offset, entry) in index.placed() {
@@ -167,7 +171,7 @@ impl<D: Disk> Assembling<D> {
         Ok(())
     }
 
-    /// Makes everything durable and reads it again from the disk: whether each chunk, and the whole, is what it must be.
+    /// Syncs the file, reads it back from the disk, and verifies each chunk and the hash of the whole file.
     pub(super) fn prove(&mut self) -> io::Result<Proof> {
         self.sync()?;
         self.disk.forget(&self.data)?;
@@ -186,12 +190,12 @@ impl<D: Disk> Assembling<D> {
     }
 }
 
-/// What reading everything again gave.
+/// Result of verifying an assembled model file.
 pub(super) enum Proof {
-    /// It is the manifest's model.
+    /// The file matches the manifest.
     Whole,
-    /// Some chunks are not what they were.
+    /// At least one chunk does not match its hash.
     Damaged,
-    /// Each chunk is what the index says, and the whole is not what the manifest says.
+    /// All chunks match the index, but the file as a whole does not match the manifest.
     OtherModel,
 }

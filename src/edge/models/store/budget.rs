@@ -1,28 +1,26 @@
-//! Which models go when there is no room for a new one. [pure]
+//! Chooses which model versions to evict to make space for a new one. [pure]
 
-/// Something that takes space.
+/// A model version on disk, as seen by the eviction policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item<I> {
-    /// What it is.
     pub id: I,
-    /// Bytes on disk.
     pub bytes: u64,
-    /// Since when it is here, in milliseconds since 1970.
+    /// Time at which the version was stored, in milliseconds since the Unix epoch.
     pub since_ms: i64,
-    /// A version that is not whole yet: goes after the whole ones that nobody uses.
+    /// Whether the version is incomplete. Incomplete versions are evicted only after all unused complete ones.
     pub partial: bool,
-    /// In use, or wanted: never goes.
+    /// Whether the version is in use or assigned, and so must not be evicted.
     pub stays: bool,
 }
 
-/// There is no room, whatever goes.
+/// Error returned when evicting every candidate would not free enough space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoRoom {
-    /// Bytes of what stays.
+    /// Total size in bytes of the versions that cannot be evicted.
     pub staying: u64,
 }
 
-/// What must go, first the oldest, so that `bytes` more are within `bytes_max`.
+/// Returns the items to evict, oldest first, so that `bytes` more fit within `bytes_max`.
 pub fn make_room<I: Clone + Ord>(items: &[Item<I>], bytes: u64, bytes_max: u64) -> Result<Vec<I>, NoRoom> {
     let mut held: u64 = items.iter().fold(0, |sum, item| sum.saturating_add(item.bytes));
     let mut going: Vec<&Item<I>> = items.iter().filter(|item| !item.stays).collect();

@@ -1,18 +1,18 @@
-//! Who is at work on which version: one assembling at a time.
+//! In-process locks that allow only one writer per model version.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tidegate_fleet::manifest::Name;
 
-/// A version of a model.
+/// A model name and version number.
 pub type Version = (Name, u64);
 
-/// The versions that are being assembled.
+/// Set of the model versions that are currently being assembled. Clones share the set.
 #[derive(Clone, Debug, Default)]
 pub struct Busy(Arc<Mutex<BTreeSet<Version>>>);
 
-/// The right to assemble a version; ends when dropped.
+/// Exclusive right to assemble one version, released on drop.
 #[derive(Debug)]
 pub struct Claim {
     busy: Busy,
@@ -20,19 +20,18 @@ pub struct Claim {
 }
 
 impl Busy {
-    /// `None`: somebody else is at it.
+    /// Locks `version`, or returns `None` if it is already locked.
     pub fn claim(&self, version: &Version) -> Option<Claim> {
         let claimed = self.lock().insert(version.clone());
         claimed.then(|| Claim { busy: self.clone(), version: version.clone() })
     }
 
-    /// Whether somebody is at it.
     pub fn has(&self, version: &Version) -> bool {
         self.lock().contains(version)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<Version>> {
-        // A set is whole between any two calls on it.
+        // Poisoning is harmless, because every operation leaves the set consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,4 +1,4 @@
-//! What the store asks of a file system: real files, and in tests a disk whose power can be cut.
+//! File system abstraction for the model store, so that tests can simulate power failures.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -10,51 +10,49 @@ use rustix::fs::{Advice, FallocateFlags};
 
 use tidegate_common::sys::files;
 
-/// A file system. Nothing is durable before the sync of the file, and of the directory that has its name.
+/// File system operations used by the model store.
+///
+/// A write is durable only after both the file and its directory have been synced.
 pub trait Disk: Clone {
-    /// An open file.
     type File;
 
-    /// The names in a directory, in any order.
+    /// Lists the entry names in a directory, in no particular order.
     fn names(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Makes a directory; one that is there is good.
+    /// Creates a directory. Succeeds if it already exists.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Makes the names in a directory durable.
+    /// Makes the entries of a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Gives another name in one step, in place of what had it.
+    /// Renames atomically, replacing any existing file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file or a symbolic link.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     /// Removes an empty directory.
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Makes a symbolic link.
     fn symlink(&self, target: &str, link: &Path) -> io::Result<()>;
-    /// Where a symbolic link leads.
     fn read_link(&self, link: &Path) -> io::Result<String>;
-    /// Makes an empty file, in place of what was there.
+    /// Creates a file, truncating any existing one.
     fn create(&self, path: &Path) -> io::Result<Self::File>;
-    /// Opens a file to read.
     fn open(&self, path: &Path) -> io::Result<Self::File>;
-    /// Opens a file to read and write.
     fn open_to_write(&self, path: &Path) -> io::Result<Self::File>;
-    /// Bytes of a file.
     fn length(&self, file: &Self::File) -> io::Result<u64>;
-    /// Gives a file its length, and reserves the space where the file system can.
+    /// Sets the length of a file, and preallocates the space if the file system supports it.
     fn allocate(&self, file: &Self::File, bytes: u64) -> io::Result<()>;
-    /// Fills `to` from `offset`, in bytes.
+    /// Reads exactly `to.len()` bytes at the byte position `offset`.
     fn read_at(&self, file: &Self::File, offset: u64, to: &mut [u8]) -> io::Result<()>;
-    /// Writes all of `from` at `offset`, in bytes.
+    /// Writes all of `from` at the byte position `offset`.
     fn write_at(&self, file: &Self::File, offset: u64, from: &[u8]) -> io::Result<()>;
-    /// Makes the contents of a file durable. After an error nobody knows what is: Linux takes the pages for written, and
-    /// shows them to readers as long as they are in memory.
+    /// Makes the contents of a file durable.
+    ///
+    /// After an error, the contents on disk are unknown: Linux marks the pages clean and keeps serving them from the
+    /// page cache.
     fn sync(&self, file: &Self::File) -> io::Result<()>;
-    /// What is read from now on comes from the disk, but for what was written after the last sync.
+    /// Drops the file's cached pages, so that later reads come from the disk. Data written since the last sync stays
+    /// cached.
     fn forget(&self, file: &Self::File) -> io::Result<()>;
-    /// When a file was last written, in milliseconds since 1970.
+    /// Returns the modification time in milliseconds since the Unix epoch.
     fn modified_ms(&self, path: &Path) -> io::Result<i64>;
 }
 
-/// The file system of this machine.
+/// The [`Disk`] implementation backed by the real file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Files;
 
@@ -62,7 +60,7 @@ impl Disk for Files {
     type File = File;
 
     fn names(&self, dir: &Path) -> io::Result<Vec<String>> {
-        // Names that are not text are none of ours.
+        // Skip names that are not UTF-8, which the store never creates.
         fs::read_dir(dir)?.filter_map(|entry| entry.map(|e| e.file_name().into_string().ok()).transpose()).collect()
     }
 
@@ -117,7 +115,7 @@ impl Disk for Files {
     fn allocate(&self, file: &File, bytes: u64) -> io::Result<()> {
         file.set_len(bytes)?;
         match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
-            // Not every file system can; then it may be full later.
+            // Without `fallocate` support, a full disk is only detected by a later write.
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Ok(()),
             result => Ok(result?),
         }
@@ -132,11 +130,11 @@ impl Disk for Files {
     }
 
     fn sync(&self, file: &File) -> io::Result<()> {
-        file.sync_data() // with the length, where that has changed (fdatasync(2))
+        file.sync_data() // also persists a changed file length (fdatasync(2))
     }
 
     fn forget(&self, file: &File) -> io::Result<()> {
-        // Drops pages that are not dirty (posix_fadvise(2)), also those whose writing failed.
+        // Drops clean pages (posix_fadvise(2)), including those whose writeback failed.
         Ok(rustix::fs::fadvise(file, 0, None, Advice::DontNeed)?)
     }
 
@@ -146,7 +144,7 @@ impl Disk for Files {
     }
 }
 
-/// Writes a whole file so that after a power cut the old or the new one is there.
+/// Atomically replaces a file, so that a power failure leaves either the old or the new contents.
 pub fn replace<D: Disk>(disk: &D, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}{NEW}"));
     let file = disk.create(&temporary)?;
@@ -157,10 +155,10 @@ pub fn replace<D: Disk>(disk: &D, dir: &Path, name: &str, bytes: &[u8]) -> io::R
     disk.sync_dir(dir)
 }
 
-/// What a name ends with until the thing is whole.
+/// Suffix of a temporary file or symlink before it is renamed into place.
 pub const NEW: &str = ".new";
 
-/// A file's bytes; `None`: there are more than `bytes_max`.
+/// Reads a whole file. Returns `None` if it is larger than `bytes_max`.
 pub fn read<D: Disk>(disk: &D, path: &Path, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
     let file = disk.open(path)?;
     let Some(length) = usize::try_from(disk.length(&file)?).ok().filter(|length| *length <= bytes_max) else {
@@ -171,7 +169,8 @@ pub fn read<D: Disk>(disk: &D, path: &Path, bytes_max: usize) -> io::Result<Opti
     Ok(Some(bytes))
 }
 
-/// `None` for what is not there, or is no directory where one is meant: it is not ours.
+/// Maps `NotFound` and `NotADirectory` errors to `None`. A plain file in place of a directory does not belong to the
+/// store.
 pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(found) => Ok(Some(found)),

@@ -1,4 +1,4 @@
-//! Why the store does not do what it was asked: what it is about, the reason, the way out.
+//! Errors of the model store, worded for the operator.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,58 +6,52 @@ use std::path::{Path, PathBuf};
 use tidegate_fleet::index::IndexError;
 use tidegate_fleet::manifest::{ManifestError, Name};
 
-/// Why the store does not do what it was asked.
+/// Error from the gateway's model store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The system refuses.
-    #[error("cannot use {}: {source}; mend that, it is tried again", path.display())]
+    #[error("cannot access {} in the model store: {source}; fix the cause and the operation will be retried", path.display())]
     Io { path: PathBuf, source: io::Error },
-    /// Another process holds it.
-    #[error("{} is in use by another running process; stop it, or give this one its own node.data_dir", _0.display())]
+    #[error("the model directory {} is in use by another process; stop that process, or give this one its own \
+         node.data_dir", _0.display())]
     InUse(PathBuf),
-    /// The index is not the manifest's.
+    /// The index does not match the manifest.
     #[error(transparent)]
     Index(#[from] IndexError),
-    /// The manifest on disk is not one that is trusted now.
-    #[error("version {version} of {name} on this disk: {source}")]
+    /// The stored manifest is no longer signed by a trusted key.
+    #[error("cannot verify the stored version {version} of {name}: {source}")]
     Manifest { name: Name, version: u64, source: ManifestError },
-    /// The version is here, and it is another one.
-    #[error("version {version} of {name} is here with another manifest; publish the new one with a higher version")]
+    #[error("version {version} of {name} is already stored with a different manifest; publish the new model with a \
+         higher version")]
     VersionReused { name: Name, version: u64 },
-    /// Too large for the budget.
     #[error(
-        "version {version} of {name} needs {needed} bytes, and {staying} of models.max_bytes = {bytes_max} are in use by \
-         models that stay; make that larger, or use fewer models"
+        "version {version} of {name} needs {needed} bytes, but models that cannot be evicted use {staying} of \
+         models.max_bytes = {bytes_max}; raise the limit, or assign fewer models"
     )]
     NoRoom { name: Name, version: u64, needed: u64, staying: u64, bytes_max: u64 },
-    /// It is being assembled.
-    #[error("version {version} of {name} is being assembled already; wait for it")]
+    #[error("version {version} of {name} is already being downloaded; wait for that download to finish")]
     Busy { name: Name, version: u64 },
-    /// Some chunks are not here.
-    #[error("version {version} of {name} is not whole: {messages} messages of its packs are lacking; fetch them")]
+    #[error("version {version} of {name} is incomplete: {messages} pack messages are missing; resume the download")]
     Lacking { name: Name, version: u64, messages: usize },
-    /// It is not here.
-    #[error("version {version} of {name} is not on this disk; assign it, so that it is fetched")]
+    #[error("version {version} of {name} is not on this disk; assign it to have it downloaded")]
     Missing { name: Name, version: u64 },
-    /// What is on disk is not what was written.
+    /// The stored data no longer matches its hashes.
     #[error(
-        "version {version} of {name} is damaged on this disk; what is lacking is fetched anew; look after the disk"
+        "version {version} of {name} is damaged on this disk and the damaged parts will be fetched again; check the \
+         disk"
     )]
     Damaged { name: Name, version: u64 },
-    /// All chunks are there, and they are not the model.
+    /// All chunks match the index, but the assembled file does not match the manifest's hash.
     #[error(
-        "the chunks that the index of version {version} of {name} lists are not the model that its manifest signs; \
-         publish the version again"
+        "the chunks in the index of version {version} of {name} do not match its signed manifest; publish the \
+         version again"
     )]
     NotTheModel { name: Name, version: u64 },
-    /// There is no way back.
-    #[error("{name} has no version before the one in use; assign the one that it should be")]
+    #[error("model {name} has no previous version to roll back to; assign the version that you want")]
     NothingBefore { name: Name },
 }
 
-/// Says which path an error is about.
+/// Extension trait that converts an I/O error into a [`StoreError`] with a path.
 pub(super) trait At<T> {
-    /// With the path.
     fn at(self, path: &Path) -> Result<T, StoreError>;
 }
 

@@ -1,4 +1,4 @@
-//! The files of a version that is not whole: made, found again, taken back from a damaged one.
+//! Creates and reopens the files of partial versions, and turns damaged versions back into partial ones.
 
 use std::io;
 use std::path::Path;
@@ -11,14 +11,15 @@ use tidegate_fleet::index::INDEX_BYTES_MAX;
 use tidegate_fleet::manifest::{Manifest, Signed};
 
 impl<D: Disk> Store<D> {
-    /// Whether the directory is of this very version: then what is good of its data is good.
+    /// Returns whether `dir` has exactly this manifest and index, in which case its valid chunks can be reused.
     pub(super) fn is_of(&self, dir: &Path, manifest: &[u8], index: &[u8]) -> bool {
         let found = shelf::manifest(&self.disk, dir).ok();
         let same_index = || disk::read(&self.disk, &dir.join(INDEX), INDEX_BYTES_MAX).ok().flatten();
         found.as_deref() == Some(manifest) && same_index().as_deref() == Some(index)
     }
 
-    /// Keeps the newest signature of a version that is here: the key of the one before may be revoked.
+    /// Replaces the stored manifest with the newly signed one, because the key of the old signature may have been
+    /// revoked.
     pub(super) fn renew(&self, dir: &Path, signed: &Signed) -> Result<(), StoreError> {
         let bytes = signed.envelope().encode().into_bytes();
         if shelf::manifest(&self.disk, dir).is_ok_and(|found| found == bytes) {
@@ -27,7 +28,7 @@ impl<D: Disk> Store<D> {
         disk::replace(&self.disk, dir, MANIFEST, &bytes).at(dir)
     }
 
-    /// Makes the directory with all its files, durably; the data are as long as they will be.
+    /// Durably creates the directory of a partial version, with the data file preallocated to its final size.
     pub(super) fn create(
         &self,
         shelf: &Shelf,
@@ -49,7 +50,8 @@ impl<D: Disk> Store<D> {
         Ok(data)
     }
 
-    /// The data of a directory that a crash may have left anywhere between its making and its whole name.
+    /// Reopens the data file of a partial version, repairing any state that a crash during creation or completion may
+    /// have left.
     pub(super) fn reopen(&self, dir: &Path, manifest: &Manifest) -> io::Result<D::File> {
         let data = match disk::if_there(self.disk.open_to_write(&dir.join(DATA)))? {
             Some(data) => data,
@@ -68,8 +70,9 @@ impl<D: Disk> Store<D> {
         Ok(data)
     }
 
-    /// Makes a damaged version one that is to be assembled, so that what is good of it need not be fetched. It is no
-    /// longer in use then: the one before is, or none.
+    /// Turns a damaged version back into a partial one, so that its intact chunks need not be downloaded again.
+    ///
+    /// If the version was active, the previous one becomes active, if there is one.
     pub(super) fn take_back(&mut self, shelf: &Shelf, this: &Version) -> Result<Shelf, StoreError> {
         let version = this.1;
         let (dir, partial) = (shelf.version_dir(version), shelf.partial_dir(version));

@@ -1,19 +1,21 @@
-//! A gateway's models on disk: assembled piece by piece, proven as a whole, used from one moment to the next.
+//! Stores a gateway's models on disk: assembles them from pieces, verifies them and activates them atomically.
 //!
 //! ```text
-//! begin ──► Assembling ── write, commit ──► finish ──► Proven ──► activate ──► current/model
-//!   │         ▲   pieces, any order           │          ▲                        │
-//!   │ room,   └── after any crash: begin ─────┤ damaged  └── verify: after        └── rollback: the one before
-//!   └ what other versions have is copied      └ lying index: dropped  a start
+//! prepare ─► PartialVersion ─ write, commit ─► finish ─► VerifiedVersion ─► activate ─► current/model
+//!   │            ▲  pieces, in any order         │            ▲                            │
+//!   │ evicts     └─ after a crash: prepare ──────┤ damaged    └ verify, after a restart    └ rollback
+//!   └ copies chunks from other versions          └ wrong index: removed
 //! ```
 //!
-//! Promises, after any crash, kill or power cut: `current/model` is a whole version that was proven, or nothing; a chunk
-//! that was committed is never fetched again; a version's directory has the whole version or another name.
+//! The store guarantees the following after any crash, kill or power failure:
+//! - `current/model` is a complete, verified version, or does not exist.
+//! - A committed chunk is never downloaded again.
+//! - A directory has a version's final name only while the version is complete.
 //!
-//! Nothing on disk is trusted. A start looks at the sizes at once ([`Store::start`]); only [`Proven`] can be activated,
-//! and a version is proven by reading all of it ([`Store::verify`]) once in every life of the process: whoever runs the
-//! store should do so in the background for the version in use and the one before, so that a rollback need not wait for
-//! it. Everything here blocks on the disk.
+//! Nothing on disk is trusted. Startup only checks file sizes ([`ModelStore::start`]). Activation requires a
+//! [`VerifiedVersion`], which each process obtains by reading the whole version once ([`ModelStore::verify`]). The caller
+//! should verify the active and the previous version in the background, so that a rollback does not have to wait. All
+//! methods perform blocking I/O.
 
 pub mod active;
 pub mod assemble;
@@ -50,24 +52,24 @@ use tidegate_fleet::hash::Hasher;
 use tidegate_fleet::index::Index;
 use tidegate_fleet::manifest::{Manifest, ManifestError, Name, Signed};
 
-/// Bytes that are read at a time when a whole version is hashed.
+/// Buffer size in bytes for hashing a model file.
 const READ_BYTES: usize = 256 << 10;
 
-/// The models of a gateway. One process holds them.
+/// The model store of a gateway. Only one process at a time may open it.
 #[derive(Debug)]
 pub struct Store<D: Disk = Files> {
     disk: D,
     dir: PathBuf,
     bytes_max: u64,
-    /// Versions that were read and found whole since the start.
+    /// Versions that this process has verified.
     proven: Proofs,
-    /// Versions of which that failed.
+    /// Versions that failed verification because their files are damaged.
     damaged: BTreeSet<Version>,
     busy: Busy,
     _lock: Option<DirLock>,
 }
 
-/// A version of which every byte was read and found to be what a trusted key has signed, in this life of the process.
+/// Proof that this process has read every byte of a version and matched it against a manifest signed by a trusted key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proven {
     name: Name,
@@ -75,30 +77,28 @@ pub struct Proven {
 }
 
 impl Proven {
-    /// The model.
     pub fn name(&self) -> &Name {
         &self.name
     }
 
-    /// Its version.
     pub fn version(&self) -> u64 {
         self.version
     }
 }
 
 impl<D: Disk> Store<D> {
-    /// What there is of a model.
+    /// Reads the current contents of a model's directory.
     pub fn shelf(&self, name: &Name) -> Result<Shelf, StoreError> {
         let dir = self.dir.join(name.as_str());
         Shelf::read(&self.disk, &dir).at(&dir)
     }
 
-    /// Which versions are proven, from now on as well.
+    /// Returns a shared, live view of the verified versions.
     pub fn proofs(&self) -> Proofs {
         self.proven.clone()
     }
 
-    /// The models of which there is a directory.
+    /// Returns the sorted names of all models that have a directory.
     pub fn names(&self) -> Result<Vec<Name>, StoreError> {
         let names = disk::if_there(self.disk.names(&self.dir)).at(&self.dir)?.unwrap_or_default();
         let mut found = Vec::new();
@@ -110,14 +110,15 @@ impl<D: Disk> Store<D> {
         Ok(found)
     }
 
-    /// The file that programs open: it is there while a version is in use.
+    /// Returns the path of the active model file, which other programs open. It exists only while a version is active.
     pub fn current_path(&self, name: &Name) -> PathBuf {
         self.dir.join(name.as_str()).join(shelf::CURRENT).join(MODEL)
     }
 
-    /// Begins a version, or goes on with it after whatever happened; `None`: it is here. What other versions of the model
-    /// have is copied from them. `keep` are the versions that are assigned, of all models: they do not go to make room,
-    /// and none of them is given up half fetched.
+    /// Starts or resumes assembling a version. Returns `None` if the version is already complete.
+    ///
+    /// Chunks that other versions of the model contain are copied from them. `keep` lists the assigned versions of all
+    /// models, which are never evicted, even if they are incomplete.
     pub fn begin(
         &mut self,
         signed: &Signed,
@@ -163,8 +164,10 @@ impl<D: Disk> Store<D> {
         Ok(Some(assembling))
     }
 
-    /// Reads everything that was assembled again, and gives it the name of a whole version. A damaged one must be begun
-    /// again: what is good of it is kept. One that is another model than its manifest's is removed.
+    /// Verifies an assembled version by reading it back, and renames it to its final name.
+    ///
+    /// A damaged version must be prepared again, which reuses its intact chunks. A version that does not match its
+    /// manifest is removed.
     pub fn finish(&mut self, mut assembling: Assembling<D>) -> Result<Proven, StoreError> {
         let (name, version) = (assembling.manifest().name.clone(), assembling.manifest().version);
         let shelf = self.shelf(&name)?;
@@ -187,7 +190,7 @@ impl<D: Disk> Store<D> {
         Ok(self.proven(assembling.manifest()))
     }
 
-    /// Reads all of a version: whether it is what somebody who is trusted now has signed.
+    /// Reads a whole version and checks it against its manifest, which must be signed by a currently trusted key.
     pub fn verify(&mut self, name: &Name, version: u64, trust: &Trust) -> Result<Proven, StoreError> {
         let shelf = self.shelf(name)?;
         let missing = || StoreError::Missing { name: name.clone(), version };
@@ -200,7 +203,7 @@ impl<D: Disk> Store<D> {
             Err(source @ (ManifestError::UnknownKey { .. } | ManifestError::RevokedKey { .. })) => {
                 Err(StoreError::Manifest { name: name.clone(), version, source })
             }
-            // It was good when it came here.
+            // The manifest was valid when it was stored, so any other error means disk damage.
             Err(_) => Err(damaged()),
         };
         let signed = shelf::manifest(&self.disk, &dir).map_err(|_| damaged()).and_then(read);
@@ -220,8 +223,9 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Leads `current` to a version. When this returns it is so for good; when the power goes before, it is so or as
-    /// before. A version that went to make room since it was proven is missing.
+    /// Atomically and durably points `current` at a verified version.
+    ///
+    /// Fails with [`StoreError::Missing`] if the version has been evicted since it was verified.
     pub fn activate(&mut self, proven: &Proven) -> Result<(), StoreError> {
         let (name, version) = (&proven.name, proven.version);
         let shelf = self.shelf(name)?;
@@ -231,8 +235,8 @@ impl<D: Disk> Store<D> {
         shelf.set_active(&self.disk, shelf.active().with(version)).at(&shelf.dir)
     }
 
-    /// Leads `current` back to the version before; which one that is. Needs no network. Reads all of it first, if nobody
-    /// has since the start.
+    /// Activates the previous version and returns its number. Needs no network. Verifies the version first if this
+    /// process has not done so.
     pub fn rollback(&mut self, name: &Name, trust: &Trust) -> Result<u64, StoreError> {
         let shelf = self.shelf(name)?;
         let back = shelf.active().back().ok_or_else(|| StoreError::NothingBefore { name: name.clone() })?;
@@ -240,7 +244,7 @@ impl<D: Disk> Store<D> {
         if !self.proven.has(&(name.clone(), version)) {
             self.verify(name, version, trust)?;
         }
-        // What would be the way back after that may have gone to make room.
+        // The next rollback target may have been evicted.
         let there = |other: u64| other == version || shelf.versions.get(&other).is_some_and(|held| held.sized);
         shelf.set_active(&self.disk, back.restricted(there)).at(&shelf.dir)?;
         Ok(version)
@@ -253,9 +257,10 @@ impl<D: Disk> Store<D> {
         Proven { name, version }
     }
 
-    /// Removes what goes, so that the version fits. Where nothing else would do, the way back of the same model goes as well:
-    /// once the new version is in use, the one in use now is the way back. A gateway would else take no third version of a
-    /// model that is larger than a third of the room.
+    /// Evicts versions until `needed` bytes fit.
+    ///
+    /// As a last resort, also evicts the same model's rollback version, because the active version takes over that role
+    /// after the switch. Otherwise, a model larger than a third of the limit could never receive a third version.
     fn make_room(&mut self, this: &Version, needed: u64, keep: &BTreeSet<Version>) -> Result<(), StoreError> {
         let shelf = self.shelf(&this.0)?;
         let active = shelf.active();
@@ -275,10 +280,10 @@ impl<D: Disk> Store<D> {
             bytes_max: self.bytes_max,
         })?;
         if going.iter().any(|(id, partial)| !partial && Some(id) == way_back.as_ref()) {
-            // The record goes first: it never names a version that is not there.
+            // Update the record first, so that it never names a missing version.
             let alone = Active { previous: None, before: None, ..active };
             shelf.set_active(&self.disk, alone).at(&shelf.dir)?;
-            tracing::info!(name = %this.0, version = active.previous, "the version before goes, to make room for the next one");
+            tracing::info!(name = %this.0, version = active.previous, "evicting the model's rollback version to make space for the new version");
         }
         for ((name, version), partial) in going {
             let shelf = self.shelf(&name)?;
@@ -289,7 +294,8 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// What takes space, but for what there is of `this`; `spared`: a version that may go, though it is a way back.
+    /// Lists all stored versions for the eviction policy, except the partial files of `this`. `spared` is a rollback
+    /// version that may be evicted anyway.
     fn items(
         &self,
         this: &Version,
@@ -315,7 +321,8 @@ impl<D: Disk> Store<D> {
         Ok(items)
     }
 
-    /// Copies what the other versions of the model have, and removes those that nobody will finish.
+    /// Copies reusable chunks from the model's other versions, then removes partial versions that are no longer
+    /// assigned.
     fn borrow(
         &mut self,
         assembling: &mut Assembling<D>,
@@ -345,7 +352,7 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Whether a file is the manifest's model; not, if it cannot be read.
+    /// Returns whether the file matches the manifest's size and hash. An unreadable file does not match.
     fn is_model(&self, path: &Path, manifest: &Manifest) -> bool {
         let Ok(file) = self.disk.open(path) else { return false };
         if self.disk.length(&file).ok() != Some(manifest.size) || self.disk.forget(&file).is_err() {

@@ -1,4 +1,4 @@
-//! Which versions were read as a whole by this process and found to be what was signed, for whoever uses their bytes.
+//! Tracks the model versions that this process has verified against their signed manifests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,31 +7,27 @@ use super::busy::Version;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest};
 
-/// Why bytes are not to be used.
+/// Reason why the contents of a model file must not be run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// Nobody has read all of it in this life of the process.
-    #[error("it is not proven to be what was signed")]
+    #[error("the model has not been verified against its signed manifest")]
     NotProven,
-    /// Its manifest says another format.
-    #[error("it is signed as another format than onnx")]
+    #[error("the model's manifest names a format other than onnx")]
     Format,
-    /// They were changed on the disk since then.
-    #[error("its file is not what was signed any more; look after the disk")]
+    #[error("the model file no longer matches its signed manifest; check the disk")]
     Changed,
 }
 
-/// The proofs of a store; clones share them. At most one for each version on the disk.
+/// Hash and format of each verified version on disk. Clones share the map.
 #[derive(Clone, Debug, Default)]
 pub struct Proofs(Arc<Mutex<BTreeMap<Version, (Hash, Format)>>>);
 
 impl Proofs {
-    /// Whether there is one.
     pub fn has(&self, version: &Version) -> bool {
         self.lock().contains_key(version)
     }
 
-    /// Whether these bytes are that version, and ONNX.
+    /// Checks that `bytes` are exactly the verified version, and that its format is ONNX.
     pub fn check(&self, version: &Version, bytes: &[u8]) -> Result<(), Unusable> {
         let (hash, format) = self.lock().get(version).copied().ok_or(Unusable::NotProven)?;
         match format {
@@ -51,7 +47,7 @@ impl Proofs {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Version, (Hash, Format)>> {
-        // A map is whole between any two calls on it.
+        // Poisoning is harmless, because every operation leaves the map consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

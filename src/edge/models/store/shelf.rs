@@ -1,16 +1,16 @@
-//! One model's directory as it is on disk, read anew for every operation: nothing else remembers it.
+//! Reads and modifies the directory of one model. The directory is read again for every operation and never cached.
 //!
 //! ```text
 //! <data_dir>/models/<name>/
-//!   7/{model, index, manifest}                a version that was whole and proven when it got this name
-//!   partial-8/{data, index, manifest}         one that is being assembled
-//!   removing-5/…                              one that is no more
-//!   active                                    which version is used, and which one before (super::active)
-//!   current -> 7                              what programs follow; after the record, by rename
-//!   shadow -> 8                               what runs beside it
+//!   7/{model, index, manifest}                a version that was complete and verified when it got this name
+//!   partial-8/{data, index, manifest}         a version being assembled
+//!   removing-5/…                              a version being deleted
+//!   active                                    record of the active and previous versions (super::active)
+//!   current -> 7                              symlink for programs; replaced by rename after the record
+//!   shadow -> 8                               symlink to the shadow version
 //! ```
-//! What is durable of a partial version is told by `data` alone: a chunk is there if it has its hash. So nothing can say
-//! that something is there which is not, whatever the order in which a disk wrote it.
+//! The progress of a partial version is derived from `data` alone: a chunk is present if it matches its hash. No
+//! metadata can therefore claim a missing chunk, in whatever order the disk persisted the writes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,57 +21,56 @@ use super::disk::{self, Disk, NEW};
 use tidegate_fleet::index::{INDEX_BYTES_MAX, Index};
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest};
 
-/// The file of a version.
+/// Name of the model file in a complete version's directory.
 pub const MODEL: &str = "model";
-/// The same while it is being assembled.
+/// Name of the model file while the version is being assembled.
 pub const DATA: &str = "data";
-/// The index, encoded.
+/// Name of the file that holds the encoded chunk index.
 pub const INDEX: &str = "index";
-/// The manifest's envelope, as it came.
+/// Name of the file that holds the signed manifest envelope, as received.
 pub const MANIFEST: &str = "manifest";
-/// The record.
+/// Name of the file that holds the [`ActiveRecord`].
 pub const ACTIVE: &str = "active";
-/// The symbolic link that programs follow.
+/// Name of the symlink to the active version, which other programs follow.
 pub const CURRENT: &str = "current";
-/// The symbolic link to what runs beside it.
+/// Name of the symlink to the shadow version.
 pub const SHADOW: &str = "shadow";
 const PARTIAL: &str = "partial-";
 const REMOVING: &str = "removing-";
 
-/// A directory of a version.
+/// Summary of one version's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// What its manifest says; nobody has verified it. `None`: it cannot be read.
+    /// The stored manifest, not verified, or `None` if it is unreadable.
     pub manifest: Option<Manifest>,
-    /// Bytes on disk.
+    /// Total size of the files in the directory, in bytes.
     pub bytes: u64,
-    /// The model has as many bytes as the manifest says.
+    /// Whether the model file has the size stated in the manifest.
     pub sized: bool,
-    /// When its manifest was written, in milliseconds since 1970.
+    /// Modification time of the manifest, in milliseconds since the Unix epoch.
     pub since_ms: i64,
 }
 
-/// One model's directory.
+/// Snapshot of the contents of one model's directory.
 #[derive(Clone, Debug)]
 pub struct Shelf {
-    /// The directory.
     pub dir: PathBuf,
-    /// Versions that were whole once.
+    /// Versions that were complete when they were stored.
     pub versions: BTreeMap<u64, Held>,
-    /// Versions that are not.
+    /// Versions that are still being assembled.
     pub partials: BTreeMap<u64, Held>,
-    /// What a crash left.
+    /// Names of temporary files and half-deleted directories left by a crash.
     pub leftovers: Vec<String>,
-    /// `None`: there is a record, and it cannot be read.
+    /// The record of the active version, or `None` if its file is damaged.
     pub record: Option<Active>,
-    /// Where `current` leads.
+    /// Target of the `current` symlink.
     pub link: Option<String>,
-    /// Where `shadow` leads.
+    /// Version that the `shadow` symlink points to.
     pub shadow: Option<u64>,
 }
 
 impl Shelf {
-    /// What is in `dir`; nothing, if it is not there.
+    /// Scans `dir`. A missing directory is treated as empty.
     pub fn read<D: Disk>(disk: &D, dir: &Path) -> io::Result<Self> {
         let mut shelf = Self {
             dir: dir.to_owned(),
@@ -102,29 +101,29 @@ impl Shelf {
         Ok(shelf)
     }
 
-    /// What is to be used: what the record says; without one what `current` leads to.
+    /// Returns the active version record, falling back to the `current` symlink if the record is damaged.
     pub fn active(&self) -> Active {
         let linked = || Active { current: self.link.as_deref().and_then(version), ..Active::default() };
         self.record.unwrap_or_else(linked)
     }
 
-    /// The directory of a version.
     pub fn version_dir(&self, version: u64) -> PathBuf {
         self.dir.join(version.to_string())
     }
 
-    /// Its directory until it is whole.
+    /// Returns the directory of a version that is still being assembled.
     pub fn partial_dir(&self, version: u64) -> PathBuf {
         self.dir.join(format!("{PARTIAL}{version}"))
     }
 
-    /// Bytes on disk.
+    /// Returns the total size of all complete and partial versions.
     pub fn bytes(&self) -> u64 {
         self.versions.values().chain(self.partials.values()).map(|held| held.bytes).sum()
     }
 
-    /// Writes the record, then leads `current` there. What fails between the two is done by the next start. Syncs also when
-    /// all is as it should be: who set it may have been killed before it was durable.
+    /// Writes the record and then updates the `current` symlink. If this is interrupted, the next startup completes it.
+    ///
+    /// Syncs the directory even if nothing changed, because an earlier process may have been killed before its sync.
     pub fn set_active<D: Disk>(&self, disk: &D, active: Active) -> io::Result<()> {
         if self.record != Some(active) {
             disk::replace(disk, &self.dir, ACTIVE, &active.encode())?;
@@ -136,7 +135,7 @@ impl Shelf {
         disk.sync_dir(&self.dir)
     }
 
-    /// Leads `shadow` to a version, or nowhere.
+    /// Points the `shadow` symlink at a version, or removes it.
     pub fn set_shadow<D: Disk>(&self, disk: &D, version: Option<u64>) -> io::Result<()> {
         if version != self.shadow {
             self.lead(disk, SHADOW, version.map(|version| version.to_string()).as_deref())?;
@@ -152,7 +151,7 @@ impl Shelf {
         disk.rename(&new, &path)
     }
 
-    /// Removes a directory of a version. First its name goes: no name of a whole version ever has less.
+    /// Removes a version's directory. Renames it first, so that a half-deleted version never looks complete.
     pub fn remove<D: Disk>(&self, disk: &D, dir: &Path) -> io::Result<()> {
         let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let removing = self.dir.join(format!("{REMOVING}{name}"));
@@ -162,7 +161,7 @@ impl Shelf {
         remove_all(disk, &removing)
     }
 
-    /// Removes what a crash left.
+    /// Removes the temporary files and half-deleted directories left by a crash.
     pub fn tidy<D: Disk>(&self, disk: &D) -> io::Result<()> {
         for name in &self.leftovers {
             let path = self.dir.join(name);
@@ -176,15 +175,16 @@ impl Shelf {
     }
 }
 
-/// The index in a version's directory, if it can be read: without one the version only cannot lend its chunks.
+/// Reads the index in a version's directory. Without a readable index, the version still works but its chunks cannot be
+/// reused.
 pub fn index<D: Disk>(disk: &D, dir: &Path) -> Option<Index> {
     let bytes = disk::read(disk, &dir.join(INDEX), INDEX_BYTES_MAX).ok().flatten()?;
     Index::decode(&bytes).ok()
 }
 
-/// The bytes of the manifest in a version's directory.
+/// Reads the raw manifest envelope from a version's directory.
 pub fn manifest<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<u8>> {
-    let too_large = || io::Error::new(io::ErrorKind::InvalidData, "it is larger than a manifest may be");
+    let too_large = || io::Error::new(io::ErrorKind::InvalidData, "the manifest file exceeds the maximum manifest size");
     disk::read(disk, &dir.join(MANIFEST), ENVELOPE_BYTES_MAX)?.ok_or_else(too_large)
 }
 

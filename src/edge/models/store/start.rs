@@ -1,4 +1,4 @@
-//! The start: what a crash left is cleared away, and what is in use is there.
+//! Opens the model store at startup, cleans up after a crash, and checks that each active version exists.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,31 +12,30 @@ use super::{Proofs, Store, StoreError};
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_fleet::manifest::Name;
 
-/// The directory in the data directory.
+/// Subdirectory of the data directory that holds the models.
 pub const DIR: &str = "models";
 
-/// Something that somebody should hear of.
+/// Damage found while opening the model store, which should be reported to the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Found {
-    /// The version in use is not what it was.
+    /// The active version's file is missing or has the wrong size.
     #[error(
-        "version {version} of {name} was in use and is damaged; now it is {}; look after the disk", version_or_none(*now)
+        "the active version {version} of {name} is damaged, so {} is active now; check the disk", version_or_none(*now)
     )]
     Damaged { name: Name, version: u64, now: Option<u64> },
-    /// The record of what is in use is damaged.
     #[error(
-        "the record of which version of {name} is in use is damaged; going on with {}; look after the disk",
+        "the record of the active version of {name} is damaged, so {} is assumed to be active; check the disk",
         version_or_none(*now)
     )]
     RecordDamaged { name: Name, now: Option<u64> },
 }
 
 fn version_or_none(version: Option<u64>) -> String {
-    version.map_or_else(|| "none".to_owned(), |version| format!("version {version}"))
+    version.map_or_else(|| "no version".to_owned(), |version| format!("version {version}"))
 }
 
 impl Store<Files> {
-    /// Takes the models below `data_dir`, of which there may be `bytes_max` bytes.
+    /// Locks and opens the model store under `data_dir`, with a size limit of `bytes_max`.
     pub fn open(data_dir: &Path, bytes_max: u64) -> Result<(Self, Vec<Found>), StoreError> {
         let dir = data_dir.join(DIR);
         files::create_dir_durable(&dir).at(&dir)?;
@@ -46,7 +45,7 @@ impl Store<Files> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Takes the models in `dir`, whose lock the caller holds.
+    /// Opens the model store in `dir`. The caller must hold the directory lock.
     pub fn start(disk: D, dir: &Path, bytes_max: u64, lock: Option<DirLock>) -> Result<(Self, Vec<Found>), StoreError> {
         let (proven, damaged, busy) = (Proofs::default(), BTreeSet::new(), Busy::default());
         let store = Self { disk, dir: dir.to_owned(), bytes_max, proven, damaged, busy, _lock: lock };
@@ -62,7 +61,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// What is to be in use, and what somebody should hear of.
+/// Returns the record without any damaged versions, and the damage that was found.
 fn look(name: &Name, shelf: &Shelf) -> (Active, Vec<Found>) {
     let said = shelf.active();
     let active = said.restricted(|version| shelf.versions.get(&version).is_some_and(|held| held.sized));

@@ -1,4 +1,4 @@
-//! What a version is used for besides being the one in use: beside it, or no longer.
+//! Store operations for the shadow role and for deactivating a model, plus lookups of stored versions.
 
 use std::path::PathBuf;
 
@@ -11,8 +11,8 @@ use tidegate_fleet::manifest::Name;
 use tidegate_fleet::pack::Head;
 
 impl<D: Disk> Store<D> {
-    /// Manifest and index of a version that is here, or on its way; nobody has verified them. `None`: they are not here,
-    /// or cannot be read.
+    /// Returns the unverified manifest and index of a complete or partial version, or `None` if they are missing or
+    /// unreadable.
     pub fn head(&self, name: &Name, version: u64) -> Option<Head> {
         let shelf = self.shelf(name).ok()?;
         let dir = match shelf.versions.contains_key(&version) {
@@ -23,28 +23,28 @@ impl<D: Disk> Store<D> {
         Some(Head { manifest, index: shelf::index(&self.disk, &dir)? })
     }
 
-    /// A version that was proven in this life of the process.
+    /// Returns the proof for a version if this process has already verified it.
     pub fn known(&self, name: &Name, version: u64) -> Option<Proven> {
         let name = name.clone();
         let this = (name, version);
         self.proven.has(&this).then_some(Proven { name: this.0, version })
     }
 
-    /// The file of a version that is here.
+    /// Returns the path of a complete version's model file.
     pub fn version_path(&self, name: &Name, version: u64) -> PathBuf {
         self.dir.join(name.as_str()).join(version.to_string()).join(MODEL)
     }
 
-    /// No version is in use any more, and there is no way back.
+    /// Deactivates the model and clears its rollback history.
     pub fn deactivate(&mut self, name: &Name) -> Result<(), StoreError> {
         let shelf = self.shelf(name)?;
         if shelf.versions.is_empty() && shelf.link.is_none() && shelf.active() == Active::default() {
-            return Ok(()); // there never was one, nor a directory
+            return Ok(()); // nothing was ever active, and the directory may not exist
         }
         shelf.set_active(&self.disk, Active::default()).at(&shelf.dir)
     }
 
-    /// Leads `shadow` to a version, or nowhere.
+    /// Points the `shadow` symlink at a verified version, or removes it.
     pub fn set_shadow(&mut self, name: &Name, to: Option<&Proven>) -> Result<(), StoreError> {
         let shelf = self.shelf(name)?;
         if let Some(proven) = to {

@@ -1,4 +1,4 @@
-//! The fetcher against a broker that lands readers anywhere, loses links, and holds packs that are damaged.
+//! Tests the downloader against a broker with inexact seeks, dropped connections and corrupt packs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -9,12 +9,11 @@ use crate::models::fetch::{AHEAD_MAX, Action, BAD_MAX, Content, Event, Fetch, Fr
 use crate::models::plan::{Plan, Wanted};
 use tidegate_fleet::pack::PIECE_BYTES_MAX;
 
-/// A message in a topic.
 #[derive(Clone, Copy, Debug)]
 struct Stored {
     place: u32,
     bytes: u64,
-    /// It is what it should be.
+    /// Whether the content is correct.
     good: bool,
     readable: bool,
 }
@@ -23,7 +22,7 @@ struct Stored {
 struct Topics {
     packs: BTreeMap<u64, Vec<Stored>>,
     plan: Plan,
-    /// Every pack has every place, and all of it is good.
+    /// Whether every pack is complete and uncorrupted.
     sound: bool,
 }
 
@@ -47,7 +46,7 @@ fn topics() -> impl Strategy<Value = Topics> {
                     0 => all[at].good = false,
                     1 => all[at].readable = false,
                     2 => drop(all.remove(at)),
-                    _ => all.insert(at, all[at]), // twice: no harm
+                    _ => all.insert(at, all[at]), // a duplicate is harmless
                 }
                 topics.sound &= !hurts || fault == 3;
             }
@@ -60,13 +59,14 @@ fn topics() -> impl Strategy<Value = Topics> {
     })
 }
 
-/// The broker and the link: what is on its way.
+/// The simulated broker and link, with the messages in flight.
 struct Link<'t> {
     topics: &'t Topics,
     now_ms: u64,
     reader: Option<(u64, u64, usize)>,
     on_the_way: VecDeque<Event>,
-    /// When each message was asked for, and its bytes: the broker sends it then, a slow link may bunch them later.
+    /// Request time and size of each message. The broker sends it at that time, though a slow link may deliver messages
+    /// in bursts.
     sent: Vec<(u64, u64)>,
     fetched: BTreeMap<(u64, u32), u32>,
     reads: u32,
@@ -114,7 +114,7 @@ impl Link<'_> {
         fetch.handle(event);
     }
 
-    /// Over any time at most the rate, a burst, and `slack`.
+    /// Asserts that no interval carries more than the rate plus a burst and `slack`.
     fn check_budget(&self, rate: u64, burst: u64, slack: u64) {
         for (n, (from, _)) in self.sent.iter().enumerate() {
             let mut bytes = 0;
@@ -134,10 +134,10 @@ proptest! {
     fn what_is_lacking_comes_within_the_budget_or_a_bad_pack_is_given_up(
         topics in topics(),
         rate in prop_oneof![1000_u64..100_000, 100_000_u64..100_000_000],
-        // What else happens while it runs: how far off a reader lands, whether the link is lost, how long nothing comes.
+        // Faults per step: seek offset, whether the link drops, and stall duration.
         luck in prop::collection::vec((-3_i64..3, 0_u8..20, 0_u64..300), 1..60),
         perfect: bool,
-        // How many may be on their way, as the link changes.
+        // Read-ahead limits, which vary with the link.
         ahead in prop::collection::vec(1..=AHEAD_MAX, 1..10),
     ) {
         let mut budget = budget(rate);
@@ -150,7 +150,7 @@ proptest! {
         for step in 0..20_000 {
             let (off, event, wait) = luck[step % luck.len()];
             let mut allowed = ahead[step % ahead.len()];
-            // Now and then it is to end, and goes on after all.
+            // Occasionally pause the download and then resume it.
             if event == 19 && !link.on_the_way.is_empty() {
                 allowed = 0;
             }
@@ -180,7 +180,7 @@ proptest! {
                     let asked = matches!(action, Action::Permit { .. });
                     link.act(action, if perfect { 0 } else { off });
                     if perfect && asked {
-                        // Nothing is given back here but by a reader that begins anew.
+                        // Here, requests are abandoned only when a reader restarts.
                         prop_assert!(link.on_the_way.len() <= allowed as usize || link.reads > 1);
                     }
                 }
@@ -200,7 +200,7 @@ proptest! {
         } else {
             prop_assert!(link.reads <= (topics.packs.len() as u32 + 1) * 24 * (BAD_MAX + 1) + losses);
         }
-        // Without lost links nothing is on the way that was given back; a duplicate is fetched with what is around it.
+        // Without link loss, no abandoned request is in flight. A duplicate is fetched along with its neighbors.
         link.check_budget(rate, burst, if perfect { 0 } else { u64::from(AHEAD_MAX) * PIECE_BYTES_MAX as u64 });
         let whole = topics.packs.iter().all(|(_, all)| (0..).zip(all).all(|(n, m)| m.place == n && m.good && m.readable));
         if perfect && whole && topics.sound {

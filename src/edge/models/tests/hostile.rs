@@ -1,4 +1,4 @@
-//! Indexes and pack messages that anybody may have written: refused or within their bounds, never a panic.
+//! Tests that untrusted indexes and pack messages are rejected or stay within limits, and never cause a panic.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use crate::models::plan::Plan;
 use tidegate_fleet::chunks::Sizes;
 use tidegate_fleet::pack::{Body, HeadReader, PIECE_BYTES_MAX, PIECE_CHUNKS_MAX, PackError};
 
-/// Everything that is done with bytes from a topic.
+/// Runs every decoder that handles bytes from a topic.
 fn swallow(bytes: &[u8]) {
     match pack::decode(bytes) {
         Ok(message) => {
@@ -60,7 +60,7 @@ proptest! {
         swallow(&[start, &rest].concat());
     }
 
-    /// What was a good message or index before one stretch of it was changed, cut out or put in twice; the CRC is mended.
+    /// Changes, removes or duplicates a range of a valid message or index, then fixes the CRC.
     #[test]
     fn any_changed_message_is_swallowed(
         which in any::<prop::sample::Index>(),
@@ -112,7 +112,7 @@ fn a_piece_that_inflates_beyond_what_it_says_or_may_is_refused() {
     assert!(pack::decode(&piece(&[4, 6], &short)).is_ok());
 }
 
-/// Frames that ask for a window of gigabytes: decoding writes into the bounded buffer and takes no window.
+/// A frame may request a window of gigabytes, but decoding writes into the bounded buffer and allocates no window.
 #[test]
 fn a_frame_that_asks_for_a_huge_window_takes_no_memory() {
     // Magic, descriptor without single segment, window descriptor 0xf8 (2^41 bytes), one last raw block of 3 bytes.
@@ -143,7 +143,7 @@ fn an_index_says_nothing_that_is_out_of_bounds() {
     refused(&|i| i.parts().packs[0].version = 0);
     refused(&|i| *i.parts().packs = vec![i.parts().packs[0]; 257]);
     refused(&|i| i.parts().entries.clear());
-    // One chunk told in two ways.
+    // Two conflicting entries for one chunk.
     refused(&|i| {
         let mut again = i.parts().entries[0];
         again.length -= 1;
@@ -152,7 +152,7 @@ fn an_index_says_nothing_that_is_out_of_bounds() {
     });
     let bytes = good.encode();
     assert!(Index::decode(&[&bytes[..], b"x"].concat()).is_err());
-    // It says 65,535 packs, and has none.
+    // The index claims 65,535 packs but has none.
     let mut lying = bytes;
     let at = 5 + 1 + "anomaly".len() + 8 + 8 + 32;
     lying[at..at + 2].fill(0xff);
@@ -166,7 +166,7 @@ fn a_head_is_taken_in_order_and_within_its_bounds() {
     assert!(reader.push(1, b"x").is_err());
     assert!(reader.push(0, b"").is_err());
     assert!(reader.push(0, &u32::MAX.to_le_bytes()).is_err());
-    // It says three megabytes and never comes to an end.
+    // The header claims three megabytes and never ends.
     let mut reader = HeadReader::default();
     let part = vec![0; 1 << 20];
     let first = [&(pack::HEAD_BYTES_MAX as u32 - 4).to_le_bytes()[..], &part[4..]].concat();
@@ -175,8 +175,8 @@ fn a_head_is_taken_in_order_and_within_its_bounds() {
     assert!(matches!(reader.push(2, &part), Err(PackError::TooMany { .. })));
 }
 
-/// A model of one gigabyte cut into the shortest chunks is the largest index there is: its head has as many messages as
-/// it may.
+/// The largest possible index is a 1 GB model cut into minimum-size chunks. Its header uses the maximum number of
+/// messages.
 #[test]
 fn the_largest_index_fits_into_a_head() {
     let count = tidegate_fleet::chunks::CHUNKS_MAX - 1;

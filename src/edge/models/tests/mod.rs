@@ -1,4 +1,4 @@
-//! Tests of models: what travels is what was published, and nothing half is ever seen.
+//! Tests that a downloaded model matches the published one, and that a partial model is never visible.
 
 mod fetching;
 mod hostile;
@@ -18,13 +18,13 @@ use tidegate_fleet::index::Index;
 use tidegate_fleet::manifest::{Format, Manifest, Name, Signed};
 use tidegate_fleet::pack;
 
-/// The shortest that FastCDC takes: small files have many chunks.
+/// The smallest chunk sizes that FastCDC allows, so that small files have many chunks.
 pub const SMALL: Sizes = Sizes { min: 64, avg: 256, max: 1024 };
 
-/// Bytes of a piece of small files.
+/// Piece size in bytes for small files.
 pub const SMALL_PIECE: usize = 2048;
 
-/// `PROPTEST_CASES=100000 cargo test --lib models` for a night.
+/// Returns the number of proptest cases. For an overnight run, use `PROPTEST_CASES=100000 cargo test --lib models`.
 pub fn cases(default: u32) -> u32 {
     std::env::var("PROPTEST_CASES").ok().and_then(|n| n.parse().ok()).unwrap_or(default)
 }
@@ -34,10 +34,10 @@ pub fn key(n: u8) -> SecretKey {
 }
 
 pub fn trust() -> Trust {
-    let artefact_keys = vec![key(1).public().to_string(), key(2).public().to_string()];
+    let artifact_keys = vec![key(1).public().to_string(), key(2).public().to_string()];
     let controller_keys = vec![key(3).public().to_string()];
     let revoked = vec![key(2).public().id().to_string()];
-    Trust::new(&Downlink { artefact_keys, controller_keys, revoked, ..Downlink::default() }).unwrap()
+    Trust::new(&Downlink { artifact_keys, controller_keys, revoked, ..Downlink::default() }).unwrap()
 }
 
 pub fn manifest(version: u64, file: &[u8]) -> Manifest {
@@ -57,13 +57,12 @@ pub fn signed(version: u64, file: &[u8]) -> Signed {
     Signed::verify(envelope.encode().as_bytes(), &trust()).unwrap()
 }
 
-/// A version as it was published.
 #[derive(Clone)]
 pub struct Published {
     pub file: Vec<u8>,
     pub signed: Signed,
     pub index: Index,
-    /// Each message of its pack.
+    /// The messages of this version's pack.
     pub messages: Vec<Vec<u8>>,
 }
 

@@ -1,4 +1,4 @@
-//! How much travels when a part of a model changes.
+//! Measures how many bytes are transferred when part of a model changes.
 
 use std::time::Instant;
 
@@ -7,14 +7,14 @@ use super::*;
 use tidegate_fleet::chunks::Sizes;
 use tidegate_fleet::pack::{LEVEL, PIECE_BYTES_MAX};
 
-/// Megabytes of the model; the whole size that the promise is about is 50.
+/// Environment variable with the model size in megabytes. The documented guarantee is for 50.
 const SIZE: &str = "TIDEGATE_TEST_MODEL_MB";
 const MEGABYTES: usize = 6;
 
-/// A model of your own, to see what it comes to.
+/// Environment variable with the path of an additional model to measure.
 const FILE: &str = "TIDEGATE_TEST_MODEL_FILE";
 
-/// Tensors of f32 weights around zero, with all the bits of their mantissas, as trained ones are.
+/// Generates f32 weights around zero that use all mantissa bits, like trained weights.
 fn weights(bytes: usize, seed: u64) -> Vec<u8> {
     let noise = file(seed, bytes * 2, 0);
     let (pairs, _) = noise.as_chunks::<8>();
@@ -25,14 +25,14 @@ fn weights(bytes: usize, seed: u64) -> Vec<u8> {
     pairs.iter().flat_map(weight).collect()
 }
 
-/// Weights around zero as 8-bit numbers, as quantising leaves them.
+/// Generates 8-bit weights around zero, like those of a quantized model.
 fn quantised(bytes: usize, seed: u64) -> Vec<i8> {
     let noise = file(seed, bytes * 4, 0);
     let sum = |four: &[u8; 4]| four.iter().map(|byte| i16::from(*byte) - 128).sum::<i16>();
     noise.as_chunks::<4>().0.iter().map(|four| (sum(four) / 5) as i8).collect()
 }
 
-/// Bytes of one of 100 tensors of the file.
+/// Returns the size in bytes of one of the file's 100 tensors.
 fn tensor(file: &[u8]) -> usize {
     file.len() / 100 / 4 * 4
 }
@@ -71,7 +71,8 @@ const CHANGES: [(&str, Change); 5] = [
     }),
 ];
 
-/// Bytes that travel, against one frame of the same level for the whole file.
+/// Publishes a first version and returns its transfer size relative to compressing the whole file as one frame at the
+/// same level.
 fn first_version(what: &str, bytes: &[u8]) -> (Published, f64) {
     let begin = Instant::now();
     let first = publish_as(1, bytes, &[], Sizes::STANDARD, PIECE_BYTES_MAX);
@@ -109,11 +110,11 @@ fn a_model_of_which_five_percent_changed_travels_as_at_most_fifteen() {
     }
 }
 
-/// A frame for each piece finds less than one for the whole file where a model repeats itself.
+/// For a repetitive model, one frame per piece compresses worse than one frame for the whole file.
 #[test]
 fn a_first_version_of_few_values_travels_as_what_the_whole_file_is_compressed() {
     let eight_bits = quantised(600_000, 2);
-    // The same as 32-bit floats again, as many runtimes keep them.
+    // The same weights as 32-bit floats, as many runtimes store them.
     let floats: Vec<u8> = eight_bits.iter().flat_map(|weight| (f32::from(*weight) * 0.00123).to_le_bytes()).collect();
     let eight_bits: Vec<u8> = eight_bits.iter().map(|weight| weight.to_le_bytes()[0]).collect();
     let mut models = vec![("8-bit weights".to_owned(), eight_bits), ("floats of 8-bit weights".to_owned(), floats)];

@@ -1,4 +1,4 @@
-//! Manifests: who may sign one, and what it may say.
+//! Tests which keys may sign a manifest and which contents are valid.
 
 use proptest::prelude::*;
 
@@ -62,7 +62,7 @@ fn what_a_manifest_says_is_within_its_bounds() {
     }
 }
 
-/// As `deploy/examples` will do it in Python: sorted or not, with spaces, fields left out.
+/// Accepts JSON as the Python code in `deploy/examples` writes it: any key order, spaces, and omitted fields.
 #[test]
 fn any_json_of_a_manifest_is_taken_and_unknown_fields_are_not() {
     let json = format!(

@@ -1,4 +1,4 @@
-//! Any file and any edit: from the pieces that are lacking comes the same file.
+//! Tests that for any file and edit, downloading the missing pieces reproduces the file.
 
 use std::collections::HashMap;
 
@@ -8,13 +8,12 @@ use super::*;
 use crate::models::plan::Plan;
 use tidegate_fleet::pack::{Body, HeadReader};
 
-/// An edit of a file.
 #[derive(Clone, Debug)]
 pub enum Edit {
     Overwrite(prop::sample::Index, Vec<u8>),
     Insert(prop::sample::Index, Vec<u8>),
     Remove(prop::sample::Index, usize),
-    /// A part of it again, somewhere else.
+    /// Copies a range of the file to another position.
     Copy(prop::sample::Index, usize, prop::sample::Index),
 }
 
@@ -58,7 +57,7 @@ pub fn edit() -> impl Strategy<Value = Edit> {
     ]
 }
 
-/// A file of `length` bytes that is noise, but for a stretch of one byte.
+/// Generates `length` random bytes that include a run of one repeated byte.
 pub fn file(seed: u64, length: usize, flat: usize) -> Vec<u8> {
     let mut state = seed | 1;
     let mut noise = std::iter::repeat_with(move || {
@@ -73,7 +72,8 @@ pub fn file(seed: u64, length: usize, flat: usize) -> Vec<u8> {
     file
 }
 
-/// The version from what `here` has and the messages of `packs`; how many messages that took.
+/// Assembles a version from the local versions in `here` and from `packs`. Returns the file and the number of messages
+/// read.
 fn assemble(index: &Index, here: &[&Published], packs: &[Published]) -> (Vec<u8>, usize) {
     let mut chunks: HashMap<Hash, Vec<u8>> = HashMap::new();
     for published in here {
@@ -136,7 +136,7 @@ proptest! {
         let here: Vec<&Published> = packs.iter().take(here.min(packs.len() - 1)).collect();
         let (whole, _) = assemble(&head.index, &here, &packs);
         prop_assert!(whole == bytes);
-        // Who has the one before reads this pack alone, unless a chunk was gone for a while and is in an older pack.
+        // A gateway with the previous version reads only this pack, unless a chunk has reappeared from an older pack.
         let before = &packs[packs.len() - 2];
         let (whole, messages) = assemble(&head.index, &[before], &packs);
         prop_assert!(whole == bytes);
@@ -162,7 +162,7 @@ fn the_same_file_again_travels_as_its_head_alone() {
     let first = publish(1, &bytes, &[]);
     let second = publish(2, &bytes, &[&first]);
     assert_eq!(second.messages.len(), 1);
-    // Also when the middle one is no longer kept.
+    // This also works when the middle version is no longer retained.
     let third = publish(3, &bytes, &[&second]);
     assert_eq!(assemble(&third.index, &[], &[first, second, third.clone()]).0, bytes);
 }

@@ -1,5 +1,6 @@
-//! Events that can never be delivered leave the lane: as dead letters, on disk before anything counts them as gone.
-//! While one is written, no further event is taken.
+//! Moves undeliverable events from a lane to the dead letters.
+//!
+//! An event counts as handled only once its dead letter is on disk. No further events are sent during the write.
 
 use futures_util::StreamExt as _;
 
@@ -11,12 +12,13 @@ use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::connection::is_final;
 use tidegate_storage::outbox::{AsideError, Stored};
 
-/// Why an event is set aside that the broker does not refuse any more.
+/// Dead letter reason for a rejected event that the broker now wrongly reports as a duplicate.
 const OVERTAKEN: &str =
-    "the broker refused it earlier and stored later ones; now its deduplication takes it for stored, which it is not";
+    "the broker rejected the event earlier and then stored later ones, so its deduplication now drops the event \
+     although it was never stored";
 
 impl Delivery<'_> {
-    /// The broker has refused a unit: `error` says it with its words.
+    /// Handles a send error. Dead-letters the event if the state machine decides so, and otherwise returns `error`.
     pub(super) fn refused(
         &mut self,
         partition: usize,
@@ -32,18 +34,18 @@ impl Delivery<'_> {
         if !effects.contains(&Effect::SetAside { partition, seq }) {
             return Err(error.into());
         }
-        // This was the answer: it is not waited for any more.
+        // The send error was the response, so stop the receipt timeout.
         self.partitions[partition].sent.clear();
         self.set_aside(partition, seq, error.to_string())
     }
 
-    /// The broker takes an event for stored that it has refused.
+    /// Dead-letters a previously rejected event that the broker now reports as a duplicate.
     pub(super) fn overtaken(&mut self, partition: usize, seq: Seq) -> Result<(), LaneError> {
         self.set_aside(partition, seq, OVERTAKEN.to_owned())
     }
 
     fn set_aside(&mut self, partition: usize, seq: Seq, reason: String) -> Result<(), LaneError> {
-        // It was kept when it was sent: the core had called it a suspect.
+        // A copy was kept at send time, because the state machine marked the event as suspect.
         let stored = self.partitions[partition].suspect.take().filter(|stored| stored.seq == seq);
         let stored = stored.ok_or(Doubt::Unexpected { partition, got: seq, expected: 0 })?;
         self.bury(stored, reason);
@@ -55,29 +57,30 @@ impl Delivery<'_> {
         self.burials.push(Box::pin(async move { aside.put(stored, reason).await.map(|()| seq) }));
     }
 
-    /// It is on disk.
+    /// Handles the completion of a dead letter write.
     pub(super) fn buried(&mut self, done: Result<Seq, AsideError>) -> Result<(), LaneError> {
         self.handle(Input::Aside { seq: done? })
     }
 
-    /// The event is larger than the broker takes.
+    /// Handles an event that exceeds the broker's maximum message size.
     pub(super) fn too_large(&mut self, stored: Stored, bytes: usize) {
         let max = self.message_max;
         let reason =
-            format!("it has {bytes} bytes as a message and the broker takes {max} (maxMessageSize in its broker.conf)");
+            format!("the encoded event has {bytes} bytes, the broker's limit is {max} (maxMessageSize in its broker.conf)");
         if max > ORDINARY_BYTES {
             return self.bury(stored, reason);
         }
-        // Nothing after it can be sent: what is in flight still gets its receipts, and the operator is told.
+        // The limit is too small for ordinary events, so block the lane and report it. Batches in flight still get
+        // their receipts.
         self.blocked = true;
         self.lane.failed(&LaneError::Unsendable { seq: stored.seq, reason });
     }
 
-    /// Waits for letters that are being written: the next life must not read their events.
+    /// Waits for pending dead letter writes, so that the next session does not read those events again.
     pub async fn settle(&mut self) {
         while let Some(done) = self.burials.next().await {
             if let Err(error) = done {
-                tracing::debug!(lane = self.lane.name, %error, "while ending");
+                tracing::debug!(lane = self.lane.name, %error, "cannot write a dead letter while ending the session");
             }
         }
     }

@@ -1,13 +1,13 @@
-//! Events that were fetched from the outbox and wait to be sent.
+//! Read-ahead buffer between the outbox and a delivery session.
 
 use std::collections::VecDeque;
 
 use tidegate_storage::outbox::Stored;
 
-/// More events are fetched while fewer than this many wait here …
+/// Number of queued events at which reading from the outbox pauses.
 const EVENTS: usize = 1024;
 
-/// … and have fewer bytes than this.
+/// Number of queued bytes at which reading from the outbox pauses.
 const BYTES: usize = 1 << 20;
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ impl Queue {
         Some(stored)
     }
 
-    /// It could not be sent yet, and is the next one again.
+    /// Returns an event that could not be sent yet to the front of the queue.
     pub(super) fn put_back(&mut self, stored: Stored) {
         self.bytes += stored.record.len();
         self.events.push_front(stored);

@@ -1,4 +1,4 @@
-//! A delivery to a broker that says hello and nothing more.
+//! Tests delivery to a broker that completes the handshake and then stays silent.
 
 use pulsar::message::proto::{BaseCommand, CommandConnected, base_command::Type};
 use tokio::io::AsyncWriteExt as _;
@@ -15,7 +15,7 @@ use tidegate_config::edge::Compression;
 use tidegate_pulsar::wire::{Address, Connection};
 use tidegate_storage::outbox::testing;
 
-/// `message_max`: what the broker takes, if it says so.
+/// Connects to a fake broker that advertises `message_max` as its message size limit, if set.
 async fn connect(lane: &Lane, message_max: Option<i32>) -> Connection {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -53,8 +53,8 @@ fn readings(lane: &Lane, events: Seq) -> Vec<Stored> {
     (1..=events).map(|seq| stored(lane, seq, &sample(&seq.to_string()))).collect()
 }
 
-/// Readings become a tenth of their size there: a limit that counted them as they are would leave the link idle until the next
-/// receipt, or tick.
+/// Readings compress to a tenth of their size. A limit on uncompressed bytes would leave the link idle until the next
+/// receipt or tick.
 #[tokio::test]
 async fn a_limit_counts_what_events_become_on_the_link() {
     let (_dir, mut config) = testing::config(&["telemetry"]);
@@ -76,7 +76,7 @@ async fn a_limit_counts_what_events_become_on_the_link() {
     assert!(taken > 2 * allowed, "{taken} bytes of events where the link may carry {allowed}");
 }
 
-/// It cannot be made up for by sending less afterwards, as with a rate.
+/// Unlike a rate limit, an exceeded daily limit cannot be offset by sending less afterward.
 #[tokio::test]
 async fn what_compresses_badly_keeps_to_the_limit_of_a_day_also_behind_what_compresses_well() {
     let (_dir, mut config) = testing::config(&["telemetry"]);
@@ -111,7 +111,7 @@ async fn what_compresses_badly_keeps_to_the_limit_of_a_day_also_behind_what_comp
     assert!((noise as u64..=left + last).contains(&sent), "{sent} bytes where {left} were left");
 }
 
-/// The broker would close the connection, and the next one, which brings the same message.
+/// An oversized message would make the broker close this connection and every later one that resends it.
 #[tokio::test]
 async fn events_are_never_put_together_to_more_than_the_broker_takes() {
     let (_dir, mut config) = testing::config(&["telemetry"]);

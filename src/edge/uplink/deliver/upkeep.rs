@@ -1,4 +1,4 @@
-//! What a delivery does besides delivering: finds dead connections, asks the broker what it remembers, ends in order.
+//! Keepalive pings, timeouts, the deduplication probe and graceful shutdown of a delivery session.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -14,32 +14,37 @@ use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::keep_alive::Check;
 use tidegate_pulsar::wire::{LinkError, frame, requests};
 
-/// A ping goes out when nothing was heard for this long.
+/// Time without input from the broker after which a ping is sent.
 const PING_AFTER: Duration = Duration::from_secs(3);
 
-/// The connection is given up when nothing was heard for this long, and for as long as the link needs for the batch that is on its way.
+/// Time without input after which a connection counts as dead. The transfer time of the batch in flight is added to it.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Slowest link on which a full batch, or an event that is larger, must still arrive: 64 kbit/s.
+/// Slowest supported link speed (64 kbit/s). Timeouts allow a full batch, or a larger single event, to arrive at this
+/// rate.
 const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
 
-/// What is on its way may take so many times as long as what was confirmed last: as much more can be on its way.
+/// Factor by which the data in flight may take longer than the last receipt, because that much more data can be in
+/// flight.
 const SLOWER_MAX: u32 = 4;
 
-/// A broker asks every half minute whether a connection lives, and whenever somebody else comes with the name of a producer on it
-/// (`connectionLivenessCheckTimeoutMillis`), which that one tries every second. So often within so long is no half minute.
+/// Number of broker pings within [`PING_BURST_WINDOW`] that indicates a duplicate identity.
+///
+/// A broker normally pings every 30 seconds. It also pings whenever another client requests the name of a producer on
+/// the connection (`connectionLivenessCheckTimeoutMillis`), and a duplicate gateway retries that every second.
 const ASKED_OFTEN: usize = 4;
 const ASKED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Whoever has not tried for so long is gone.
+/// Time without a burst of pings after which the duplicate identity warning is cleared.
 const TWIN_GONE: Duration = Duration::from_secs(60);
 
-/// At the end: time for receipts that are on their way …
+/// Time to wait for outstanding receipts when stopping.
 const STOP_RECEIPTS: Duration = Duration::from_secs(2);
-/// … and for the brokers to confirm that the producers are closed, so that their names are free.
+/// Time to wait for the brokers to confirm that the producers are closed, which frees their names.
 const STOP_CLOSE: Duration = Duration::from_secs(1);
 
-/// A producer closed and opened again, to learn whether the broker remembers.
+/// State of a deduplication probe, which closes and reopens a producer to see whether the broker remembers its last
+/// sequence number.
 pub(super) struct Probe {
     partition: usize,
     request: u64,
@@ -50,13 +55,15 @@ fn on_slowest_link(bytes: u64) -> Duration {
     Duration::from_millis(bytes * 1000 / SLOWEST_BYTES_PER_SECOND)
 }
 
-/// How long nothing may be heard while up to a batch of `bytes` is on its way, and an event that has so many `more` than a batch.
-/// `took`: how long the last receipt took, and for how many bytes.
+/// Returns how long a connection may stay silent with `bytes` in flight, plus `more` for an event that is larger than a
+/// batch.
+///
+/// `took` is the latency and size of the last confirmed batch.
 fn silence_max(bytes: u64, more: u64, took: Option<(Duration, u64)>) -> Duration {
     let (batch, rest) = (on_slowest_link(bytes), on_slowest_link(more));
     let Some((took, of)) = took else { return SILENCE_MAX + batch + rest };
     let as_before = took.saturating_mul(SLOWER_MAX);
-    // What was confirmed last may have been a small event, and says how long so many of them take.
+    // The last confirmed batch may have been small, so scale its latency by the ratio of the sizes.
     let times = u32::try_from(more.div_ceil(of.max(1))).unwrap_or(u32::MAX);
     SILENCE_MAX + batch.min(as_before) + rest.min(as_before.saturating_mul(times))
 }
@@ -70,7 +77,7 @@ impl Wire {
 }
 
 impl Delivery<'_> {
-    /// Step 1 of a probe: close.
+    /// Starts a deduplication probe, if one is due, by closing the producer.
     pub(super) fn begin_probe(&mut self) -> Result<(), LaneError> {
         if self.probe.is_none()
             && !self.stopping
@@ -90,7 +97,8 @@ impl Delivery<'_> {
         self.next_request
     }
 
-    /// Steps 2 and 3 of a probe: open again, and look at L.
+    /// Advances the deduplication probe: reopens the producer once it is closed, then evaluates its last sequence
+    /// number.
     pub(super) fn reply(&mut self, wire: usize, request: u64, answer: BaseCommand) -> Result<(), LaneError> {
         let Some(probe) = self.probe.as_mut().filter(|p| p.request == request) else { return Ok(()) };
         let partition = probe.partition;
@@ -108,7 +116,7 @@ impl Delivery<'_> {
         self.handle(Input::Probed { partition, last })
     }
 
-    /// The broker wants to know whether we live.
+    /// Records a ping from the broker, and reports a duplicate identity if pings are unusually frequent.
     pub(super) fn asked(&mut self, wire: usize, now: Instant) {
         let asked = &mut self.wires[wire].asked;
         asked.push_back(now);
@@ -120,7 +128,7 @@ impl Delivery<'_> {
         }
     }
 
-    /// Pings, time-outs, status.
+    /// Sends due pings, checks the timeouts and updates the link status.
     pub(super) fn tick(&mut self) -> Result<(), LaneError> {
         let now = Instant::now();
         if self.twin.take_if(|at| now - *at > TWIN_GONE).is_some() {
@@ -130,10 +138,10 @@ impl Delivery<'_> {
             let written = wire.pipe.written.load(Ordering::Relaxed);
             let waits_to_ask = !wire.keep_alive.is_pinged() || wire.written < wire.ping_end;
             if std::mem::replace(&mut wire.written, written) != written && waits_to_ask {
-                // What the system takes, the other machine has made room for; once the ping is among it, only its answer counts.
+                // Write progress shows that the peer is reading. Once the ping has been written, only its pong counts.
                 wire.keep_alive.sent(now, PING_AFTER);
             }
-            // Of each partition: one that is never answered must not hide behind the others.
+            // Track each partition separately, so that progress on others cannot hide a stuck one.
             let waiting =
                 self.partitions.iter().filter(|p| p.wire == i && !p.sent.is_empty()).map(|p| p.progress).min();
             let waits = waiting.is_some();
@@ -155,13 +163,13 @@ impl Delivery<'_> {
         }
         if let Some(probe) = self.probe.as_ref().filter(|p| now - p.begun > REQUEST_TIMEOUT) {
             let broker = self.wires[self.partitions[probe.partition].wire].broker.clone();
-            return Err(LinkError::Slow { broker, step: "opening the producer again", limit: REQUEST_TIMEOUT }.into());
+            return Err(LinkError::Slow { broker, step: "reopening the producer", limit: REQUEST_TIMEOUT }.into());
         }
         self.lane.in_flight(self.core);
         Ok(())
     }
 
-    /// Waits for what is in flight and closes the producers, each within its bound.
+    /// Waits for outstanding receipts and then closes the producers, each with a timeout.
     pub(super) async fn stop(&mut self) {
         self.stopping = true;
         let receipts = async {
@@ -171,7 +179,7 @@ impl Delivery<'_> {
             Ok::<(), LaneError>(())
         };
         if let Ok(Err(error)) = tokio::time::timeout(STOP_RECEIPTS, receipts).await {
-            tracing::debug!(lane = self.lane.name, %error, "while stopping");
+            tracing::debug!(lane = self.lane.name, %error, "the connection failed while waiting for the last receipts");
             return;
         }
         let first = self.next_request + 1;
@@ -197,7 +205,7 @@ impl Delivery<'_> {
         }
     }
 
-    /// One answer, without taking new events.
+    /// Processes one broker message or dead letter completion, without sending new events.
     async fn turn(&mut self) -> Result<(), LaneError> {
         self.fill()?;
         tokio::select! {

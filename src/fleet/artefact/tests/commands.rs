@@ -1,4 +1,4 @@
-//! Commands for devices: only a controller key's, only for this node, only while they last.
+//! Tests that a device command needs a controller key's signature, the right node, and an unexpired lifetime.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn command() -> Command {
 }
 
 fn judged(envelope: Envelope) -> Result<Command, Refusal> {
-    // As it travels.
+    // Round-trips the envelope through its wire format.
     let envelope = Envelope::decode(envelope.encode().as_bytes()).unwrap();
     Command::of(&trust().verify(envelope, Kind::Command)?)
 }
@@ -35,7 +35,7 @@ fn a_command_is_taken_from_a_controller_key_alone() {
     ] {
         assert_eq!(judged(signed).unwrap_err().code(), code);
     }
-    // What is signed as something else is no command, and a command is nothing else.
+    // Another payload type is not accepted as a command, and vice versa.
     let assigned = assignment(1, None, 1).to_envelope().signed_by(&key(CONTROLLER));
     assert_eq!(judged(assigned).unwrap_err().code(), "wrong-type");
     let signed = envelope.signed_by(&key(CONTROLLER));
@@ -48,7 +48,7 @@ fn a_command_waits_here_for_its_time_and_not_longer() {
     assert_eq!(waits("press-7", Some(1_800_000_020)), Ok(Duration::from_secs(40)));
     assert_eq!(waits("press-7", Some(1_800_000_060)), Err("expired"));
     assert_eq!(waits("press-8", Some(1_800_000_020)), Err("foreign-node"));
-    // A clock that is behind, or that nobody trusts.
+    // The clock is behind or untrusted.
     assert_eq!(waits("press-7", Some(1_700_000_000)), Ok(Duration::from_secs(60)));
     assert_eq!(waits("press-7", None), Ok(Duration::from_secs(60)));
 }

@@ -1,4 +1,4 @@
-//! The format: DSSE's example, keys as others write them, limits, and that what is written is read.
+//! Tests the envelope format: the DSSE test vector, standard key encodings, limits and round trips.
 
 use proptest::prelude::*;
 
@@ -14,7 +14,7 @@ fn what_is_signed_is_what_dsse_says() {
         pae("http://example.com/HelloWorld", b"hello world"),
         b"DSSEv1 29 http://example.com/HelloWorld 11 hello world"
     );
-    // Lengths are of bytes.
+    // Lengths count bytes, not characters.
     assert_eq!(pae("ü", "ä€".as_bytes()), "DSSEv1 2 ü 5 ä€".as_bytes());
     assert_eq!(pae("", b""), b"DSSEv1 0  0 ");
 }
@@ -108,15 +108,15 @@ fn every_limit_is_reached_and_said() {
     assert!(Envelope::decode(sign(SIGNATURES_MAX).encode().as_bytes()).is_ok());
     assert!(Envelope::decode(sign(SIGNATURES_MAX + 1).encode().as_bytes()).is_err());
     for (json, words) in [
-        ("", "ends too early"),
-        ("[", "ends too early"),
-        ("{]", "is no JSON"),
+        ("", "is truncated"),
+        ("[", "is truncated"),
+        ("{]", "is not valid JSON"),
         ("{}", "missing"),
         (r#"{"payloadType":"a","payload":"","signatures":[],"more":1}"#, "unknown"),
-        (r#"{"payloadType":"a","payloadType":"a","payload":"","signatures":[]}"#, "twice"),
-        (r#"{"payloadType":"a","payload":"?","signatures":[]}"#, "payload is no base64"),
+        (r#"{"payloadType":"a","payloadType":"a","payload":"","signatures":[]}"#, "duplicate"),
+        (r#"{"payloadType":"a","payload":"?","signatures":[]}"#, "payload is not valid base64"),
         (r#"{"payloadType":"a","payload":"","signatures":[{"sig":"AAAA"}]}"#, "a signature of 3 bytes"),
-        (r#"{"payloadType":"a","payload":"","signatures":[{"sig":"?"}]}"#, "signature is no base64"),
+        (r#"{"payloadType":"a","payload":"","signatures":[{"sig":"?"}]}"#, "signature is not valid base64"),
     ] {
         let error = Envelope::decode(json.as_bytes()).unwrap_err().to_string();
         assert!(error.contains(words), "{json}: {error}");
@@ -128,7 +128,7 @@ fn every_limit_is_reached_and_said() {
     assert!(Envelope::decode(long_id.as_bytes()).unwrap_err().to_string().contains("key id"));
 }
 
-/// Two full envelopes and an assignment are within what an inbox message may have.
+/// Two full envelopes and an assignment fit within the size limit of an inbox message.
 #[test]
 fn the_largest_document_fits_into_a_message() {
     let text = format!("{}\n[document]\nversion = 1\n", "#".repeat(DOCUMENT_BYTES_MAX - 30));
@@ -172,7 +172,7 @@ proptest! {
         prop_assert_eq!((read.unverified_payload(), read.signatures().len()), (payload.as_slice(), keys.len()));
     }
 
-    /// Whatever comes, it is read or refused; nothing panics.
+    /// Arbitrary input is parsed or rejected without a panic.
     #[test]
     fn anything_is_refused_in_words(
         bytes in prop::collection::vec(any::<u8>(), 0..200),

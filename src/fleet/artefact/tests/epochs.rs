@@ -1,4 +1,4 @@
-//! Epochs: what a stolen controller key did to the numbers is undone by a root key, for good.
+//! Tests that a root key can permanently invalidate the assignment numbers signed with a stolen controller key.
 
 use proptest::prelude::*;
 
@@ -6,10 +6,10 @@ use super::assignment::NUMBER_MAX;
 use super::*;
 use crate::number::Number;
 
-/// The key that takes the stolen one's place.
+/// The key that replaces the stolen one.
 const NEXT: u8 = 13;
 
-/// A gateway's files: what survives of its own file, the stored keyring, and what was accepted.
+/// A gateway's persistent state besides its local configuration: the stored keyring and the accepted assignment.
 struct Gateway {
     keyring: Option<Envelope>,
     accepted: Accepted,
@@ -28,7 +28,7 @@ impl Gateway {
             self.keyring = Some(keyring);
         }
         let offer = judged.state?;
-        // On disk and back.
+        // Simulates writing the state to disk and reading it back.
         self.accepted = serde_json::from_str(&serde_json::to_string(&offer.accepted).unwrap()).unwrap();
         Ok(offer)
     }
@@ -51,7 +51,7 @@ fn keyring(version: u64, epoch: u64, controller: u8, revoked: Option<u8>) -> Env
     ring.to_envelope().signed_by(&key(ROOT))
 }
 
-/// What somebody with the stolen key sends, who also has every keyring that was ever made.
+/// Generates messages from an attacker who has the stolen key and every keyring ever issued.
 fn stolen() -> impl Strategy<Value = (u64, u64, Option<u64>)> {
     let number = prop_oneof![1..9_u64, Just(NUMBER_MAX), 1..=NUMBER_MAX];
     let epoch = prop_oneof![4 => 0..6_u64, 1 => 0..=NUMBER_MAX];
@@ -61,9 +61,9 @@ fn stolen() -> impl Strategy<Value = (u64, u64, Option<u64>)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// Whatever a controller key signed: a newer keyring with a higher epoch and another controller key makes number 1 of that
-    /// one acceptable. After that nothing of an epoch before is, whoever signs it, whatever old keyrings come along, and
-    /// whether or not the file of the keyring survives.
+    /// Whatever a controller key signed, a newer keyring with a higher epoch and a new controller key makes that key's
+    /// number 1 acceptable. Earlier epochs are then rejected, regardless of the signer, of attached old keyrings, and
+    /// of whether the keyring file survives.
     #[test]
     fn a_higher_epoch_leaves_every_number_behind(
         before in 0..4_u64,
@@ -71,14 +71,14 @@ proptest! {
         first in prop::collection::vec(stolen(), 0..8),
         later in prop::collection::vec((stolen(), any::<bool>(), any::<bool>()), 0..8),
     ) {
-        // The keyrings that there were, one for each epoch up to `before`: none of them knows of the theft.
+        // One keyring per epoch up to `before`, all issued before the theft was known.
         let old = |epoch: u64| keyring(1 + epoch, epoch, CONTROLLER, None);
         let old = |wanted: Option<u64>| wanted.map(|epoch| old(epoch.min(before)));
         let mut gateway = Gateway { keyring: old(Some(before)), accepted: Accepted::default() };
         for (epoch, number, with) in first {
             let (trusted, taken) = (gateway.trust().epoch(), gateway.accepted.at());
             let got = gateway.take(&pushed(epoch, number, CONTROLLER, old(with)));
-            // A controller key chooses numbers and no epochs.
+            // A controller key can choose the number but not the epoch.
             let right = epoch == trusted && Number::new(epoch, number) > taken;
             prop_assert_eq!(got.is_ok(), right, "{:?}", got);
         }
@@ -108,18 +108,18 @@ fn each_refusal_of_an_epoch_says_the_way_out() {
     let refused = |got: Result<Offer, Refusal>| got.map_err(|e| (e.code(), e.to_string())).unwrap_err();
     let (code, words) = refused(gateway.take(&pushed(1, 4, CONTROLLER, None)));
     assert_eq!(code, "epoch-unknown");
-    assert!(words.contains("assignment 4 of epoch 1 is of a later epoch") && words.contains("/v1/keyrings"), "{words}");
+    assert!(words.contains("assignment 4 of epoch 1 belongs to a later epoch") && words.contains("/v1/keyrings"), "{words}");
     gateway.take(&pushed(1, 4, CONTROLLER, Some(ring))).unwrap();
     let (code, words) = refused(gateway.take(&pushed(0, 9, CONTROLLER, None)));
-    assert!(code == "epoch-over" && words.contains("assignment 9 is of epoch 0"), "{words}");
+    assert!(code == "epoch-over" && words.contains("assignment 9 belongs to epoch 0"), "{words}");
     let (code, words) = refused(gateway.take(&pushed(1, 3, CONTROLLER, None)));
-    assert!(code == "older" && words.contains("3 of epoch 1 is older than 4 of epoch 1"), "{words}");
+    assert!(code == "older" && words.contains("3 of epoch 1 is older than the accepted assignment 4 of epoch 1"), "{words}");
     let lower = gateway.trust().with_keyring(keyring(2, 0, CONTROLLER, None)).unwrap_err();
     assert_eq!(lower.code(), "keyring-epoch");
-    assert!(lower.to_string().contains("says epoch 0, and epoch 1 was taken"), "{lower}");
+    assert!(lower.to_string().contains("has epoch 0, but epoch 1 was already accepted"), "{lower}");
 }
 
-/// What the version before signed and wrote has no epoch.
+/// Data signed and written by the previous release has no epoch.
 #[test]
 fn without_an_epoch_it_is_the_first_and_the_first_is_written_without() {
     let accepted: Accepted = serde_json::from_str(r#"{"number":7,"assignment":null}"#).unwrap();

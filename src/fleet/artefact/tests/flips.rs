@@ -1,10 +1,10 @@
-//! A message that was changed anywhere is refused, or says exactly the same.
+//! Tests that a modified message is either rejected or decodes to the same content.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// A whole message with everything that can be in it, in bytes, and what it comes to.
+/// Returns an encoded message with every optional part, and the expected results.
 fn whole() -> (Vec<u8>, Trust, Offer, Trust) {
     let trust = trust();
     let ring = Keyring {
@@ -23,7 +23,7 @@ fn whole() -> (Vec<u8>, Trust, Offer, Trust) {
     (bytes, trust, judged.state.unwrap(), newer)
 }
 
-/// The state is refused or the same, and so is the keyring; whether both were taken.
+/// Asserts that the state and the keyring are each rejected or unchanged, and returns whether each was accepted.
 fn unharmed(bytes: &[u8], trust: &Trust, offer: &Offer, newer: &Trust) -> (bool, bool) {
     let judged = judge(bytes, &situation(trust));
     if let Ok(state) = &judged.state {
@@ -35,7 +35,7 @@ fn unharmed(bytes: &[u8], trust: &Trust, offer: &Offer, newer: &Trust) -> (bool,
     (judged.state.is_ok(), matches!(judged.keyring, Some(Ok(_))))
 }
 
-/// Every byte of a message, one of its bits and all of them.
+/// Flips one bit, and then all bits, of every byte of a message.
 #[test]
 fn any_flipped_byte_is_refused_or_changes_nothing() {
     let (mut bytes, trust, offer, newer) = whole();
@@ -50,8 +50,8 @@ fn any_flipped_byte_is_refused_or_changes_nothing() {
             bytes[i] ^= mask;
         }
     }
-    // In one envelope a flip leaves the other ones as they are, so a part may be taken; the whole hardly ever: only where
-    // base64 has two ways to say the same.
+    // A flip in one envelope leaves the others intact, so part of the message may be accepted. The whole is accepted
+    // only where base64 has two encodings for the same bytes.
     assert!(tried == 2 * bytes.len() && as_before * 500 < tried, "{as_before} of {tried}");
 }
 
@@ -77,7 +77,7 @@ proptest! {
         unharmed(&changed, &trust, &offer, &newer);
     }
 
-    /// A signature by any other key, or of any other payload or type, is no signature.
+    /// A signature by another key, or over another payload or type, is rejected.
     #[test]
     fn any_other_key_payload_or_type_is_refused(
         seed: [u8; 32],
@@ -99,7 +99,7 @@ proptest! {
         }
         let strange = Envelope::new(kind, payload.clone()).signed_by(&SecretKey::from_seed(&seed).unwrap());
         prop_assert_eq!(trust().verify(strange.clone(), kind).unwrap_err().code(), "unknown-key");
-        // The hint lies, or is missing.
+        // The key ID hint is wrong or missing.
         let id = strange.signatures()[0].key_id.clone().unwrap();
         let (said, code) = match hinted {
             true => (key(right).public().id().to_string(), "bad-signature"),

@@ -1,4 +1,4 @@
-//! What is accepted after what: each refusal once by hand, and histories of messages against a simple model.
+//! Tests which messages are accepted: one example per rejection, and random histories against a reference model.
 
 use proptest::prelude::*;
 
@@ -15,7 +15,7 @@ fn a_message_in_order_is_offered() {
     let document = offer.document.unwrap();
     assert_eq!((document.text.as_str(), document.version), (super::document(4).as_str(), 4));
     assert_eq!(document.signer, key(ARTEFACT).public().id());
-    // Back to the gateway's own file: no document, and one that came along anyway is not used.
+    // A return to the local configuration has no document, and an attached one is ignored.
     let mut back = message(5);
     back.assignment = assignment(5, None, 0).to_envelope().signed_by(&key(CONTROLLER));
     assert_eq!(judged(&back, &situation(&trust())).unwrap().document, None);
@@ -59,7 +59,7 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
             plain,
             "unknown-key",
             format!(
-                "the configuration document is signed by {} only, which is none of this gateway's",
+                "the configuration document is signed only by {}, which this gateway does not trust",
                 key(STRANGER).public().id()
             ),
         ),
@@ -68,7 +68,7 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
             plain,
             "wrong-role",
             format!(
-                "the configuration document is signed by {}, a controller key; it must be signed with a key of downlink.artefact_keys",
+                "the configuration document is signed by {}, which is a controller key; sign it with a key from downlink.artifact_keys",
                 key(CONTROLLER).public().id()
             ),
         ),
@@ -82,25 +82,25 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
             message(4),
             Situation { node: "press-8", ..plain },
             "foreign-node",
-            "is for the node \"press-7\", and this is \"press-8\"".to_owned(),
+            "is for node \"press-7\", but this node is \"press-8\"".to_owned(),
         ),
-        (message(4), after(5, None), "older", "assignment 4 is older than 5".to_owned()),
-        (message(4), after(4, Some(digest(&message(4)))), "replayed", "nothing to do".to_owned()),
+        (message(4), after(5, None), "older", "assignment 4 is older than the accepted assignment 5".to_owned()),
+        (message(4), after(4, Some(digest(&message(4)))), "replayed", "no action is needed".to_owned()),
         (message(4), after(4, Some(digest(&message(5)))), "number-reused", "assignment 4 differs".to_owned()),
-        (swapped, plain, "digest-mismatch", "is assigned; push it again".to_owned()),
-        (missing, plain, "document-missing", "document version 4 is assigned and not in the message".to_owned()),
+        (swapped, plain, "digest-mismatch", "but the assignment expects".to_owned()),
+        (missing, plain, "document-missing", "document version 4 is missing from the inbox message".to_owned()),
         (
             with_document(&document(3), ARTEFACT, 4),
             plain,
             "version-mismatch",
-            "says it is version 3, and 4 is assigned".to_owned(),
+            "has version 3, but the assignment expects 4".to_owned(),
         ),
         (with_document("[log]\n", ARTEFACT, 4), plain, "document-unreadable", "no [document] version".to_owned()),
         (
             with_document("[log\n", ARTEFACT, 4),
             plain,
             "document-unreadable",
-            "document:1:5: is no valid TOML".to_owned(),
+            "document:1:5: is not valid TOML".to_owned(),
         ),
         (
             with_document("[document]\nversion = 0\n", ARTEFACT, 4),
@@ -112,7 +112,7 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
             with_document(expired, ARTEFACT, 4),
             plain,
             "expired",
-            "the configuration document is valid until 2026-01-01T00:00:00Z, and now it is 2027-01-15T08:00:00Z"
+            "the configuration document expired at 2026-01-01T00:00:00Z (the time is now 2027-01-15T08:00:00Z)"
                 .to_owned(),
         ),
     ] {
@@ -120,7 +120,7 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
         assert_eq!(refusal.code(), code, "{refusal}");
         assert!(refusal.to_string().contains(&words), "{refusal}\n{words}");
     }
-    // A clock that nobody trusts makes nothing too old.
+    // Expiry is not checked when the clock is untrusted.
     assert!(judged(&with_document(expired, ARTEFACT, 4), &Situation { now: None, ..plain }).is_ok());
 }
 
@@ -152,7 +152,7 @@ fn what_a_key_signed_must_still_make_sense() {
         let mut shown = serde_json::to_value(assignment(4, None, 0)).unwrap();
         edit(&mut shown);
         let got = with(&edit);
-        // A missing document reads as null: the gateway's own file.
+        // A missing document is read as null, which selects the local configuration.
         if shown.get("document").is_none() {
             assert!(got.is_ok());
             continue;
@@ -161,11 +161,11 @@ fn what_a_key_signed_must_still_make_sense() {
     }
 }
 
-/// What a message is made of, for the model.
+/// The parts of a message, as the reference model sees them.
 #[derive(Clone, Debug)]
 struct Pushed {
     number: u64,
-    /// Which of two contents.
+    /// Selects one of two document contents.
     content: bool,
     node: bool,
     assigned_by: u8,
@@ -212,7 +212,7 @@ impl Pushed {
         }
     }
 
-    /// In the words of the design: is it for us, newer, in time, whole, and by the right keys?
+    /// Returns whether the message is for this node, newer, unexpired, complete and signed by the right keys.
     fn is_in_order(&self, last: u64) -> bool {
         let over = self.expires.zip(self.now).is_some_and(|(expires, now)| now >= expires);
         self.assigned_by == CONTROLLER
@@ -227,8 +227,8 @@ impl Pushed {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
-    /// Whatever comes in whatever order: exactly what is in order is accepted, and the number only grows. A process that
-    /// dies before it has stored what was accepted is offered the same again.
+    /// In any order of messages, exactly the valid ones are accepted and the number only grows. A process that crashes
+    /// before storing the accepted state is offered the same message again.
     #[test]
     fn histories_are_as_a_simple_model_says(history in prop::collection::vec(pushed(), 1..8)) {
         let trust = trust();
@@ -240,7 +240,7 @@ proptest! {
             if let Ok(offer) = got && pushed.stored {
                 prop_assert_eq!(offer.accepted.number, pushed.number);
                 accepted = offer.accepted;
-                // On disk and back.
+                // Simulates writing the state to disk and reading it back.
                 accepted = serde_json::from_str(&serde_json::to_string(&accepted).unwrap()).unwrap();
                 let again = judged(&pushed.message(), &Situation { accepted, ..situation });
                 prop_assert_eq!(again.unwrap_err(), Refusal::Replayed { number: pushed.number.into() });

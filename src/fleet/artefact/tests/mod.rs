@@ -1,4 +1,4 @@
-//! Tests of what is pushed: the format against its specification, and everything that must be refused.
+//! Tests signed artifacts: the format against its specification, and every input that must be rejected.
 
 mod commands;
 mod envelope;
@@ -12,7 +12,7 @@ use super::*;
 use tidegate_common::event::time::Timestamp;
 use tidegate_config::edge::Downlink;
 
-/// The key number `n`.
+/// Returns the deterministic test key `n`.
 fn key(n: u8) -> SecretKey {
     SecretKey::from_seed(&[n; 32]).unwrap()
 }
@@ -28,8 +28,8 @@ const STRANGER: u8 = 9;
 
 fn downlink() -> Downlink {
     Downlink {
-        roots: vec![text(ROOT)],
-        artefact_keys: vec![text(ARTEFACT)],
+        root_keys: vec![text(ROOT)],
+        artifact_keys: vec![text(ARTEFACT)],
         controller_keys: vec![text(CONTROLLER)],
         revoked: vec![],
         ..Downlink::default()
@@ -66,7 +66,7 @@ fn signed_document(text: &str, by: u8) -> Envelope {
     Envelope::new(Kind::Config, text.as_bytes().to_vec()).signed_by(&key(by))
 }
 
-/// A message that is in order.
+/// Returns a valid message with assignment `number`.
 fn message(number: u64) -> Message {
     let text = document(number);
     Message {

@@ -1,4 +1,4 @@
-//! Tests of the models in an assignment: what was agreed with the cloud, and what is refused.
+//! Tests the models in an assignment: the format shared with the cloud, and invalid input.
 
 use super::*;
 use crate::artefact::assignment::ASSIGNMENT_BYTES_MAX;
@@ -22,7 +22,7 @@ fn an_assignment_without_models_has_the_bytes_that_it_had_before_there_were_any(
         payload,
         r#"{"node":"press-7","number":3,"issued_at":"2027-01-15T08:00:00Z","document":null,"reason":"a test","by":"anna"}"#
     );
-    // Nor has one that was signed before any other meaning.
+    // An assignment signed by an earlier release keeps its meaning.
     let read: Assignment = serde_json::from_str(&payload).unwrap();
     assert!(read.models.is_empty());
 }

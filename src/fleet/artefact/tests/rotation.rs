@@ -1,4 +1,4 @@
-//! Keys that come and go: histories of keyrings against a model of sets.
+//! Tests key rotation with random keyring histories against a set-based reference model.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,9 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Roots of the gateway's file; 20 is no root.
+/// Root keys in the local configuration. Key 20 is not a root.
 const ROOTS: [u8; 2] = [1, 11];
-/// Keys that come and go: 2 is an artefact key and 3 a controller key of the gateway's file.
+/// Keys that keyrings add and remove. In the local configuration, 2 is an artifact key and 3 is a controller key.
 const KEYS: [u8; 6] = [1, 2, 3, 4, 5, 6];
 
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ fn ring() -> impl Strategy<Value = Ring> {
     )
 }
 
-/// What is trusted, as sets.
+/// Reference model of the trusted keys.
 struct Model {
     revoked_here: BTreeSet<u8>,
     ring: Option<Ring>,
@@ -90,7 +90,7 @@ proptest! {
         asked in prop::sample::select(KEYS.to_vec()),
     ) {
         let revoked = revoked_here.iter().map(|n| key(*n).public().id().to_string()).collect();
-        let own = Downlink { roots: vec![text(ROOTS[0]), text(ROOTS[1])], revoked, ..downlink() };
+        let own = Downlink { root_keys: vec![text(ROOTS[0]), text(ROOTS[1])], revoked, ..downlink() };
         let mut trust = Trust::new(&own).unwrap();
         let mut model = Model { revoked_here, ring: None };
         for ring in history {
@@ -99,10 +99,10 @@ proptest! {
                 Ok(newer) if takes => {
                     trust = newer;
                     model.ring = Some(ring.clone());
-                    // The same again changes nothing.
+                    // Applying the same keyring again changes nothing.
                     prop_assert_eq!(trust.with_keyring(ring.envelope()), Ok(trust.clone()));
                 }
-                // The very one that is in effect.
+                // The keyring is identical to the current one.
                 Ok(same) => prop_assert_eq!(&same, &trust),
                 Err(refusal) => prop_assert!(!takes, "{:?} {}", ring, refusal),
             }
@@ -114,7 +114,7 @@ proptest! {
                 prop_assert_eq!(got.is_ok(), model.may_sign(asked, kind), "{} {:?}", asked, got);
             }
         }
-        // A restart: the gateway's own file and the stored keyring give the same trust.
+        // After a restart, the local configuration and the stored keyring yield the same trust.
         if let Some(ring) = model.ring {
             prop_assert_eq!(Trust::new(&own).unwrap().with_keyring(ring.envelope()), Ok(trust));
         }
@@ -125,8 +125,8 @@ fn keyring(version: u64) -> Keyring {
     Keyring { version, epoch: 0, issued_at: at(0), artefact_keys: vec![], controller_keys: vec![], revoked: vec![] }
 }
 
-/// The controller key is stolen: a keyring that revokes it and brings another counts at once, also when it comes with an
-/// assignment by the stolen one.
+/// A keyring that replaces a stolen controller key takes effect immediately, even if it arrives with an assignment
+/// signed by that key.
 #[test]
 fn a_keyring_counts_before_the_assignment_that_it_came_with() {
     let trust = trust();
@@ -144,12 +144,12 @@ fn a_keyring_counts_before_the_assignment_that_it_came_with() {
     let replaced = assignment(4, Some(&document(4)), 4).to_envelope().signed_by(&key(13));
     let replaced = Message { keyring: Some(ring), assignment: replaced, ..message(4) };
     assert!(super::judged(&replaced, &situation(&trust)).is_ok());
-    // An older keyring in a message is no news and no harm.
+    // An older keyring in a message is ignored.
     let older = keyring(1).to_envelope().signed_by(&key(ROOT));
     let newest = newer.with_keyring(Keyring { version: 2, ..keyring(2) }.to_envelope().signed_by(&key(ROOT))).unwrap();
     let judged = judge(Message { keyring: Some(older), ..message(4) }.encode().as_bytes(), &situation(&newest));
     assert!(judged.keyring.is_none() && judged.state.is_ok(), "{judged:?}");
-    // A wrong one is reported, and the rest judged without it.
+    // An invalid keyring is reported, and the rest of the message is checked without it.
     let wrong = keyring(9).to_envelope().signed_by(&key(STRANGER));
     let judged = judge(Message { keyring: Some(wrong), ..message(4) }.encode().as_bytes(), &situation(&trust));
     assert_eq!(judged.keyring.unwrap().unwrap_err().code(), "unknown-key");
@@ -161,7 +161,7 @@ fn a_keyring_has_bounds() {
     let refused =
         |ring: Keyring| trust().with_keyring(ring.to_envelope().signed_by(&key(ROOT))).unwrap_err().to_string();
     let many = Keyring { artefact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX + 1], ..keyring(1) };
-    assert!(refused(many).contains("artefact_keys are 65, at most 64"));
+    assert!(refused(many).contains("artefact_keys list has 65 entries, the limit is 64"));
     assert!(refused(keyring(0)).contains("version is 0"));
     let own = Keyring { revoked: vec![key(ROOT).public().id()], ..keyring(1) };
     assert!(refused(own).contains("revokes the key that signed it"));
@@ -171,7 +171,7 @@ fn a_keyring_has_bounds() {
         same.with_keyring(other.to_envelope().signed_by(&key(ROOT))),
         Err(Refusal::KeyringReused { version: 1 })
     );
-    // The root was revoked in the gateway's file since: its stored keyring goes with it.
+    // Revoking the root in the local configuration also invalidates the stored keyring that it signed.
     let revoking = Downlink { revoked: vec![key(ROOT).public().id().to_string()], ..downlink() };
     let stored = keyring(1).to_envelope().signed_by(&key(ROOT));
     assert_eq!(Trust::new(&revoking).unwrap().with_keyring(stored).unwrap_err().code(), "revoked-key");

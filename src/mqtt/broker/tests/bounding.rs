@@ -1,8 +1,8 @@
-//! What a client can make the gateway keep, besides messages that wait, is bounded before it is kept.
+//! Tests the limits on client state other than queued messages. Each limit is checked before the state is stored.
 
 use super::*;
 
-/// Everybody has little, and there is hardly anything for all.
+/// Returns a site with a small per-client allowance and a small shared budget.
 fn tight() -> Site {
     let held_bytes = Share { own: 1_000, shared: 2_000 };
     Site::with(Limits { held_bytes, receive_max: 100, ..limits() })
@@ -13,7 +13,7 @@ fn large_will(connect: Connect, bytes: usize) -> Connect {
     Connect { will: Some(Will { message, delay_s: 3600 }), ..connect }
 }
 
-/// Takes all that there is for all.
+/// Connects a client that uses up the shared budget.
 fn hog(site: &mut Site) -> ConnectionId {
     let hog = site.connect(large_will(lasting("hog"), 2_600));
     assert!(site.broker.pot.held > 1_500, "{}", site.broker.pot.held);
@@ -39,7 +39,7 @@ fn a_will_that_has_no_room_is_refused_and_nothing_is_changed() {
     assert_eq!(site.refused(large_will(v311("new", false), 1_500), anybody()), Reason::SERVER_UNAVAILABLE);
     assert_eq!((site.records.len(), site.kicked.len(), site.broker.counts().sessions), (records, ended, 2));
     assert!(site.published.is_empty());
-    // A small one everybody may have, also in place of a large one.
+    // Every client may have a small will, also as a replacement for a large one.
     site.connect(large_will(lasting("new"), 300));
     let (a, resumed) = site.resumes(large_will(lasting("a"), 500));
     assert!(resumed);
@@ -76,7 +76,7 @@ fn a_subscription_that_has_no_room_is_refused_and_who_takes_none_of_the_rest_has
     assert!(reasons[granted..].iter().all(|reason| *reason == Reason::QUOTA_EXCEEDED), "{reasons:?}");
     assert_eq!(site.broker.counts().subscriptions, granted);
     check_books(&site);
-    // The same again needs nothing, and what goes makes room.
+    // Repeating a subscription needs no space, and unsubscribing frees space.
     assert_eq!(site.subscribe(a, vec![filter("1", ExactlyOnce)]), [Reason(2)]);
     assert_eq!(site.unsubscribe(a, &["2"]), [Reason::SUCCESS]);
     assert_eq!(site.subscribe(a, vec![filter("8", AtLeastOnce)]), [Reason(1)]);
@@ -118,7 +118,7 @@ fn a_client_that_never_releases_is_cut_off_also_over_several_connections() {
                 a = site.connect(connect());
             }
         }
-        // What is there is answered again, and may be released.
+        // A known packet ID is acknowledged again and can be released.
         assert_eq!(site.publish(a, publish(7)).1.replies, [Packet::Pubrec(ack(pid(7)))]);
         let (_, reaction) = site.publish(a, publish(31));
         assert_eq!(reaction.close.map(|c| c.0), Some(Reason::RECEIVE_MAXIMUM_EXCEEDED), "{version:?}");
@@ -231,7 +231,7 @@ fn a_client_with_a_name_leaves_room_for_what_others_retain() {
     for limits in [Limits { max_retained: 20, ..limits() }, Limits { max_retained: 99, max_retained_bytes, ..limits() }]
     {
         let mut site = Site::with(limits);
-        // What was there before a start counts after it as well.
+        // Usage from before a restart still counts after it.
         for _ in 0..2 {
             let (greedy, ..) = site.try_connect(connect("g"), who("greedy", &[]));
             let answers = (10..30).map(|n| site.send(greedy, retain(format!("devices/greedy/{n}"))));
@@ -250,7 +250,7 @@ fn a_retained_value_is_replaced_by_a_longer_one_however_much_its_client_has() {
     let mut site = Site::new();
     let anybody = site.connect(connect("a"));
     site.send(anybody, retain("1"));
-    // With one value the client has four times as much as is left.
+    // With one retained value, the client holds four times the remaining space.
     let max_retained_bytes = site.broker.counts().retained_bytes * 5 / 4;
     let mut site = Site::with(Limits { max_retained_bytes, ..limits() });
     let (greedy, ..) = site.try_connect(connect("g"), who("greedy", &[]));
@@ -283,7 +283,7 @@ fn a_retained_qos_2_message_that_may_be_stored_is_not_refused_when_it_comes_agai
     let a = site.connect(lasting("a"));
     let (Published::New { name, .. }, _) = site.publish(a, retain("1")) else { panic!() };
     site.lose(a);
-    // Another one has taken the place meanwhile.
+    // Another client has taken the slot in the meantime.
     let b = site.connect(connect("b"));
     assert_eq!(site.send(b, retain("2")), Some(Reason::SUCCESS));
     let (a, _) = site.resumes(lasting("a"));
@@ -293,7 +293,7 @@ fn a_retained_qos_2_message_that_may_be_stored_is_not_refused_when_it_comes_agai
     assert_eq!((site.broker.counts().retained, site.broker.counts().dropped.not_retained), (1, 1));
 }
 
-/// A smaller limit than what the disk has: all of it is there, and only what makes more of it is refused.
+/// If the stored state exceeds a lowered limit, all of it is restored and only growth is rejected.
 #[test]
 fn what_is_restored_may_be_more_than_fits_now() {
     let mut site = Site::new();
@@ -318,7 +318,7 @@ fn what_is_restored_may_be_more_than_fits_now() {
     site.connect(large_will(lasting("e"), 1_500));
 }
 
-/// Retained messages need no queue, but what is under way is in the pot and on disk.
+/// Retained messages need no queue, but in-flight ones use the shared budget and disk space.
 #[test]
 fn retained_messages_for_many_who_do_not_answer_stay_within_the_pot() {
     let mut site =
@@ -336,7 +336,7 @@ fn retained_messages_for_many_who_do_not_answer_stay_within_the_pot() {
     }
     assert!((3..60).contains(&got), "{got}");
     check_books(&site);
-    // The others wait, and get theirs when there is room.
+    // Other subscribers wait and receive their messages when space is available.
     let last = site.connect(lasting("last"));
     site.subscribe(last, vec![filter("#", AtLeastOnce)]);
     let reaction = site.broker.take(site.now, last, 1_000, usize::MAX);
@@ -346,7 +346,7 @@ fn retained_messages_for_many_who_do_not_answer_stay_within_the_pot() {
     }
     assert_eq!(site.payloads(last).len(), 3);
     assert_eq!(site.broker.counts().dropped, counts::Dropped::default());
-    // What waits for the absent gives way: one at a time gets through.
+    // Messages queued for offline sessions are evicted, so retained ones get through one at a time.
     let mut site = Site::with(Limits { max_total_bytes: 20_000, ..limits() });
     let a = site.connect(connect("a"));
     let absent = site.connect(lasting("absent"));
@@ -379,7 +379,7 @@ fn however_many_sessions_one_identity_leaves_behind_a_message_waits_in_few_of_th
     let sender = site.connect(connect("sender"));
     site.send(sender, message("site/x", AtLeastOnce, "x"));
     assert_eq!(site.broker.counts().queued, 21);
-    // Also after a restart. What is connected does not go for another one.
+    // The limit also holds after a restart. A connected session is never evicted for another.
     site.restart();
     let [a, b, c] = ["a", "b", "c"].map(|name| site.try_connect(lasting(name), who("greedy", &[])).0);
     let all_below = |levels| format!("site{}/#", "/+".repeat(levels));
@@ -411,7 +411,7 @@ fn who_subscribes_to_all_that_there_is_room_for_leaves_some_to_others() {
     }
 }
 
-/// Machines that share a credential: some only publish.
+/// Several machines share a credential, and some of them only publish.
 #[test]
 fn absent_sessions_without_subscriptions_keep_nobody_from_subscribing() {
     let mut site = Site::with(Limits { max_matches: 1, ..limits() });
@@ -430,7 +430,7 @@ fn absent_sessions_without_subscriptions_keep_nobody_from_subscribing() {
     assert!(site.broker.owners_are_known());
 }
 
-/// As Home Assistant does with 20,000 entities. A count of 100 left most of them without updates, and nobody was told.
+/// Models Home Assistant with 20,000 entities. A limit of 100 subscriptions silently left most of them without updates.
 #[test]
 fn one_client_has_as_many_subscriptions_as_there_is_memory_for() {
     let mut config = tidegate_config::EdgeConfig::default();
@@ -449,7 +449,7 @@ fn one_client_has_as_many_subscriptions_as_there_is_memory_for() {
         site.send(sensor, message(&topic(n), AtMostOnce, &n.to_string()));
         assert_eq!(site.payloads(client), [n.to_string()]);
     }
-    // It ends somewhere, others have room, and the operator hears of it.
+    // A limit still applies, other clients can still subscribe, and the operator is notified.
     let refused = (20_000..60_000).find(|n| site.subscribe(client, vec![filter(&topic(*n), AtMostOnce)])[0].is_error());
     let refused = topic(refused.expect("an end"));
     assert_eq!(site.denied, [Denied::Limited(refused.clone())]);
@@ -459,7 +459,7 @@ fn one_client_has_as_many_subscriptions_as_there_is_memory_for() {
     assert_eq!(site.subscribe(other, (0..1_000).map(|n| filter(&topic(n), AtMostOnce)).collect()), [Reason(0); 1_000]);
 }
 
-/// However many filters there are: what a message costs is how many of them match it.
+/// The cost of a message depends on the number of matching filters, not on the total.
 #[test]
 fn filters_that_match_the_same_messages_are_few_and_others_are_not_counted() {
     for name in ["", "greedy"] {

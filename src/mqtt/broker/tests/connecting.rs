@@ -1,4 +1,4 @@
-//! CONNECT, and whose session it is (MQTT 5.0 §3.1, §3.2, §4.1).
+//! Tests CONNECT and session ownership (MQTT 5.0 §3.1, §3.2, §4.1).
 
 use super::*;
 
@@ -52,7 +52,7 @@ fn a_second_connection_takes_the_session_over_and_the_first_is_told() {
     let (second, present) = site.resumes(lasting("a"));
     assert!(present);
     assert_eq!(site.kicked, [(first, Reason::SESSION_TAKEN_OVER)]);
-    // What the first still says counts for nothing.
+    // Further packets from the first connection are ignored.
     assert!(
         matches!(site.publish(first, message("t", AtLeastOnce, "old")), (Published::Answered, r) if r.replies.is_empty())
     );
@@ -90,7 +90,7 @@ fn another_identity_cannot_take_a_session_nor_end_it() {
     assert!(resumed(&mut site, lasting("a"), who("press-7", &[])));
 }
 
-/// Whoever was there before with the same client id, and whatever he left behind.
+/// This holds regardless of who used the client ID before and what state they left.
 #[test]
 fn nobody_keeps_a_device_from_its_own_session() {
     let mut site = Site::new();
@@ -132,7 +132,7 @@ fn too_long_a_session_is_shortened_and_said() {
     let mut site = Site::with(Limits { session_expiry_max_s: 100, ..limits() });
     let (a, connack, _) = site.try_connect(lasting("a"), anybody());
     assert_eq!(connack.session_expiry_s, Some(100));
-    // 3.1.1 cannot be told.
+    // MQTT 3.1.1 cannot report the session expiry.
     let (b, connack, _) = site.try_connect(v311("b", false), anybody());
     assert_eq!(connack.session_expiry_s, None);
     site.disconnect(a, Reason::SUCCESS, Some(u32::MAX));
@@ -163,7 +163,7 @@ fn a_client_without_id_gets_one_of_its_own() {
     let (_, second, _) = site.try_connect(Connect { clean_start: false, ..connect("") }, anybody());
     let (first, second) = (first.assigned_client_id.unwrap(), second.assigned_client_id.unwrap());
     assert!(!first.is_empty() && first != second);
-    // 3.1.1: only with a clean session, and nobody is told [MQTT-3.1.3-8].
+    // MQTT 3.1.1 requires a clean session for this and does not report the assigned ID [MQTT-3.1.3-8].
     assert_eq!(site.refused(v311("", false), anybody()), Reason::CLIENT_ID_NOT_VALID);
     assert_eq!(site.try_connect(v311("", true), anybody()).1.assigned_client_id, None);
     assert_eq!(site.broker.counts().sessions, 3);
@@ -199,12 +199,12 @@ fn no_more_sessions_than_there_may_be_and_no_connection_is_ended_for_a_new_one()
     assert_eq!(site.refused(connect("c"), anybody()), Reason::QUOTA_EXCEEDED);
     assert_eq!(site.refused(v311("c", true), anybody()), Reason::SERVER_UNAVAILABLE);
     assert!(site.kicked.is_empty());
-    // Who has one may come back, also for a new one.
+    // A client that has a session may reconnect, even with a clean start.
     assert!(site.resumes(lasting("a")).1);
     site.connect(connect("b"));
 }
 
-/// A site that is full: `greedy` has five sessions, `modest` two, none of which is connected.
+/// Returns a site at its session limit: `greedy` has five sessions and `modest` two, all offline.
 fn full_site() -> Site {
     let mut site = Site::with(Limits { max_sessions: 7, ..limits() });
     for (owner, client) in
@@ -226,7 +226,7 @@ fn left(site: &Site) -> Vec<String> {
     left
 }
 
-/// Who lets many sessions behind does not lock others out for as long as they are kept.
+/// An identity that abandons many sessions does not lock others out until they expire.
 #[test]
 fn the_longest_absent_session_of_who_has_most_goes_for_a_new_one() {
     let mut site = full_site();
@@ -239,15 +239,15 @@ fn the_longest_absent_session_of_who_has_most_goes_for_a_new_one() {
     site.try_connect(lasting("n2"), who("new", &[]));
     assert_eq!(site.broker.counts().sessions_evicted, 2);
     assert_eq!(site.notices.len(), 1, "not for each");
-    // As many as with the new one: it is its own that goes.
+    // If the new session makes the counts equal, the identity loses one of its own.
     site.try_connect(lasting("m3"), who("modest", &[]));
     assert_eq!(left(&site), ["g3", "g4", "g5", "m2", "m3", "n1", "n2"]);
-    // The greedy one gets no more than it has.
+    // The greedy identity cannot increase its session count.
     for name in ["g6", "g7", "g8"] {
         site.try_connect(lasting(name), who("greedy", &[]));
     }
     assert_eq!(left(&site), ["g6", "g7", "g8", "m2", "m3", "n1", "n2"]);
-    // Now only one is absent.
+    // Now only one session is offline.
     site.try_connect(connect("g9"), who("greedy", &[]));
     assert_eq!(left(&site), ["g6", "g7", "g8", "g9", "m3", "n1", "n2"]);
     assert_eq!(site.refused(connect("g10"), who("greedy", &[])), Reason::QUOTA_EXCEEDED);
@@ -277,13 +277,13 @@ fn who_is_refused_takes_nobodys_place() {
     assert_eq!(site.refused(with_will(connect("x"), "alarm", 0), who("", &["alarm"])), Reason::NOT_AUTHORIZED);
     assert_eq!(site.refused(with_will(connect("g1"), "$SYS/x", 0), who("modest", &[])), Reason::TOPIC_NAME_INVALID);
     assert_eq!(site.broker.counts().sessions, 7);
-    // Nor who has one already.
+    // A client that already has a session evicts none either.
     assert!(site.try_connect(lasting("g1"), who("greedy", &[])).1.session_present);
     site.try_connect(connect("m1"), who("modest", &[]));
     assert_eq!((site.broker.counts().sessions, site.broker.counts().sessions_evicted), (7, 0));
 }
 
-/// The order in which they went away is that of their expiry.
+/// The order of disconnection is recovered from the expiry times.
 #[test]
 fn the_longest_absent_is_known_after_a_crash() {
     let mut site = full_site();
@@ -332,7 +332,7 @@ fn subscriptions_that_are_no_longer_allowed_go_when_the_session_is_resumed() {
     assert_eq!(site.broker.counts().subscriptions, 1);
 }
 
-/// The session was kept while the devices file, or the next token, took a right away.
+/// The devices file or a new token removed a permission while the session was stored.
 #[test]
 fn what_has_come_on_topics_that_are_no_longer_allowed_is_not_delivered() {
     let mut site = Site::new();
@@ -373,7 +373,7 @@ fn a_will_on_a_topic_with_too_many_levels_is_refused_at_once() {
     site.connect(with_will(connect("a"), &levels(128), 0));
     let wrong = levels(129);
     assert_eq!(site.refused(with_will(connect("b"), &wrong, 0), anybody()), Reason::TOPIC_NAME_INVALID);
-    // Of the codes of 3.1.1 "not authorized" comes nearest.
+    // "Not authorized" is the closest return code in MQTT 3.1.1.
     assert_eq!(site.refused(with_will(v311("b", true), &wrong, 0), anybody()), Reason::NOT_AUTHORIZED);
 }
 
@@ -387,14 +387,14 @@ fn a_session_that_the_journal_does_not_take_has_never_been() {
     }
     assert_eq!(site.broker.counts().sessions, 0);
     assert!(site.published.is_empty(), "a will of nobody");
-    // One that was there before stays.
+    // An existing session is kept.
     let a = site.connect(lasting("a"));
     site.lose(a);
     let (a, present) = site.resumes(lasting("a"));
     site.broker.unkept(a, true);
     site.lose(a);
     assert!(present && site.resumes(lasting("a")).1);
-    // And so does one that was taken, and something later was not.
+    // So is a session that was journaled before a later record failed.
     let b = site.connect(lasting("b"));
     site.broker.unkept(b, false);
     site.lose(b);

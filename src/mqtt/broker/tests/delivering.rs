@@ -1,8 +1,8 @@
-//! Messages to clients: windows, order, sizes, expiry, aliases (MQTT 5.0 §3.3, §4.4, §4.6, §4.9).
+//! Tests delivery to clients: windows, order, sizes, expiry and aliases (MQTT 5.0 §3.3, §4.4, §4.6, §4.9).
 
 use super::*;
 
-/// A client that has subscribed, and one that publishes.
+/// Connects a subscriber and a publisher.
 fn pair(site: &mut Site, subscriber: Connect, qos: QoS) -> (ConnectionId, ConnectionId) {
     let s = site.connect(subscriber);
     site.subscribe(s, vec![filter("t/#", qos)]);
@@ -80,7 +80,7 @@ fn what_was_not_acknowledged_comes_again_first_in_its_order_and_marked() {
         Packet::Publish(Box::new(Publish { dup: true, ..before[2].clone() })),
     ];
     assert_eq!(again, expected);
-    // An answer to the first sending would have been good as well.
+    // Acknowledgments of the first transmission are also valid.
     site.packet(s, Packet::Pubcomp(ack(before[1].packet_id.unwrap())));
     site.acknowledge(s, &before[0]);
     site.acknowledge(s, &before[2]);
@@ -132,7 +132,7 @@ fn a_slow_client_loses_the_oldest_qos_0_messages_and_hurts_nobody() {
     let (slow, p) = pair(&mut site, connect("slow"), AtMostOnce);
     let other = site.connect(connect("other"));
     site.subscribe(other, vec![filter("t", AtMostOnce)]);
-    // As many devices may tell their state at once.
+    // This many devices may publish their state at the same time.
     for n in 0..5_000 {
         site.send(p, message("t", AtMostOnce, &n.to_string()));
         assert_eq!(site.payloads(other), [n.to_string()]);
@@ -185,7 +185,7 @@ fn all_queues_together_have_a_bound() {
     assert!(site.broker.counts().dropped.slow > 0 && site.broker.counts().dropped.total > 0);
 }
 
-/// What waits for all clients that were there once, in a pot of 200 kB: that of `names`, as much of each.
+/// Fills a shared budget of 200 kB with equal queues for the offline clients `names`.
 fn full_pot(names: &[&str]) -> (Site, ConnectionId) {
     let mut site = Site::with(Limits { max_total_bytes: 200_000, guaranteed_bytes: 3_000, ..limits() });
     let p = site.connect(connect("p"));
@@ -217,7 +217,7 @@ fn what_waits_for_the_absent_takes_nothing_from_those_who_are_there() {
     site.subscribe(s, vec![filter("t", AtLeastOnce)]);
     assert_eq!(site.payloads(s), ["command"], "retained");
     assert_eq!(site.broker.counts().pot_bytes, before.pot_bytes);
-    // Also what is more than its share: the absent lose their oldest for it.
+    // A message above the client's share also gets through: offline sessions lose their oldest messages.
     site.send(p, message("t", AtLeastOnce, &"x".repeat(20_000)));
     assert_eq!(site.receive(s).len(), 1);
     let after = site.broker.counts();
@@ -249,7 +249,7 @@ fn who_has_the_most_loses_the_oldest_and_is_named_once_a_minute() {
     assert!(matches!(&site.notices[..], [Notice::Evicted { messages: 2.., .. }, ..]), "{:?}", site.notices);
     let (c, _) = site.resumes(lasting("c"));
     assert_eq!(site.receive(c).len(), 31, "nothing of the smallest queue");
-    // Who has the most of all loses its own.
+    // The session with the largest queue loses its own messages.
     for n in 0..90 {
         site.send(p, message("a", AtLeastOnce, &format!("{n} {}", "x".repeat(4_000))));
     }

@@ -1,8 +1,8 @@
-//! Wills, and the ends of connections and sessions (MQTT 5.0 §3.1.2.5, §3.14).
+//! Tests wills and the end of connections and sessions (MQTT 5.0 §3.1.2.5, §3.14).
 
 use super::*;
 
-/// Somebody who hears of wills.
+/// Connects a client that subscribes to the will topics.
 fn listener(site: &mut Site) -> ConnectionId {
     let listener = site.connect(connect("listener"));
     site.subscribe(listener, vec![filter("will/#", ExactlyOnce)]);
@@ -74,7 +74,7 @@ fn a_client_that_is_back_in_time_has_no_will_published() {
     let (a, _) = site.resumes(lasting("a"));
     site.pass(100);
     assert!(site.take(l).is_empty());
-    // Nor is it when the session is taken over; without delay it is.
+    // A session takeover does not publish a delayed will, but does publish one without a delay.
     site.bye(a);
     site.connect(with_will(lasting("a"), "will/a", 10));
     site.connect(with_will(lasting("a"), "will/a", 0));
@@ -143,7 +143,7 @@ fn after_a_crash_sessions_expire_as_if_the_connections_had_been_lost_then() {
     site.lose(b);
     let c = site.connect(expiring("c", 10));
     site.lose(c);
-    site.resumes(expiring("c", 100)); // what it asked for last counts
+    site.resumes(expiring("c", 100)); // the latest requested expiry applies
     site.pass(8);
     site.restart();
     site.pass(2);

@@ -1,4 +1,4 @@
-//! The broker's promises, one test for each, and a site to make them at.
+//! Tests each guarantee of the broker, and provides the `Site` test harness.
 
 mod bounding;
 mod connecting;
@@ -51,7 +51,7 @@ fn pid(id: u16) -> PacketId {
     PacketId::new(id).unwrap()
 }
 
-/// One that goes on with its session if there is one, which outlives the connection by an hour.
+/// Returns a CONNECT that resumes any existing session and sets a session expiry of one hour.
 fn lasting(client_id: &str) -> Connect {
     Connect { clean_start: false, session_expiry_s: Some(3600), ..connect(client_id) }
 }
@@ -84,17 +84,17 @@ fn filter(filter: &str, qos: QoS) -> FilterOptions {
     FilterOptions { filter: filter.into(), qos, no_local, retain_as_published, retain_handling }
 }
 
-/// The outbox is full.
+/// Returns the store result for a full outbox.
 fn full() -> Result<(), Unstored> {
     Err(Unstored::for_now(Reason::QUOTA_EXCEEDED))
 }
 
-/// The outbox has not looked at it.
+/// Returns the store result for a busy outbox that has not examined the message.
 fn busy() -> Result<(), Unstored> {
     Err(Unstored { unsure: true, ..Unstored::for_now(Reason::QUOTA_EXCEEDED) })
 }
 
-/// It cannot be an event.
+/// Returns the store result for a message that is not a valid event.
 fn unfit() -> Result<(), Unstored> {
     Err(Unstored::for_good(Reason::PAYLOAD_FORMAT_INVALID))
 }
@@ -103,8 +103,8 @@ fn ack(id: PacketId) -> Ack {
     packets::ack(id, Reason::SUCCESS)
 }
 
-/// What identities may do now: everything, but for those that are shut out, and topics that they may not publish to any more. Topics
-/// below `cmd` are for operators.
+/// Current permissions: everything is allowed except for blocked identities and revoked publish topics. Topics under
+/// `cmd` are reserved for operators.
 #[derive(Debug, Default)]
 struct Today {
     out: Mutex<HashSet<&'static str>>,
@@ -126,7 +126,7 @@ impl Authority for Today {
     }
 }
 
-/// A broker with a shell that does at once what it is told.
+/// Test harness that wraps a broker and performs its effects immediately.
 struct Site {
     broker: Broker,
     today: Arc<Today>,
@@ -165,7 +165,7 @@ impl Site {
         }
     }
 
-    /// Does what a reaction asks for, and leaves the rest.
+    /// Performs the effects of a reaction and returns the rest.
     fn shell(&mut self, reaction: Reaction) -> Reaction {
         for record in reaction.records.iter().chain(&reaction.unpromised) {
             self.records.push(store::decode(&store::encode(record)).unwrap());
@@ -203,7 +203,7 @@ impl Site {
         connack.reason
     }
 
-    /// Says whether it was resumed.
+    /// Connects and returns the connection and whether its session was resumed.
     fn resumes(&mut self, connect: Connect) -> (ConnectionId, bool) {
         let (id, connack, close) = self.try_connect(connect, anybody());
         assert_eq!(close, None);
@@ -247,7 +247,7 @@ impl Site {
         self.shell(reaction)
     }
 
-    /// The whole exchange, with a packet id of its own; says how it was answered.
+    /// Runs a complete publish exchange with a fresh packet ID and returns the reason code.
     fn send(&mut self, from: ConnectionId, publish: Publish) -> Option<Reason> {
         self.next_id = self.next_id % 60_000 + 1;
         let id = pid(self.next_id);
@@ -272,7 +272,7 @@ impl Site {
         }
     }
 
-    /// What goes out, without an answer to it.
+    /// Returns the outgoing packets without acknowledging them.
     fn take(&mut self, to: ConnectionId) -> Vec<Packet> {
         let mut all = Vec::new();
         loop {
@@ -285,7 +285,7 @@ impl Site {
         }
     }
 
-    /// The same, PUBLISH packets only.
+    /// Like `take`, but expects only PUBLISH packets.
     fn taken(&mut self, to: ConnectionId) -> Vec<Publish> {
         let publish = |packet| match packet {
             Packet::Publish(publish) => *publish,
@@ -294,7 +294,7 @@ impl Site {
         self.take(to).into_iter().map(publish).collect()
     }
 
-    /// Everything that a client gets if it answers as it should.
+    /// Receives and acknowledges all messages for a client.
     fn receive(&mut self, to: ConnectionId) -> Vec<Publish> {
         let mut all = Vec::new();
         loop {
@@ -332,7 +332,7 @@ impl Site {
         self.receive(to).iter().map(|p| String::from_utf8_lossy(&p.payload).into_owned()).collect()
     }
 
-    /// The connection breaks.
+    /// Simulates a lost connection.
     fn lose(&mut self, connection: ConnectionId) {
         let reaction = self.broker.closed(self.now, connection);
         self.shell(reaction);
@@ -345,10 +345,10 @@ impl Site {
 
     fn bye(&mut self, connection: ConnectionId) {
         assert!(self.disconnect(connection, Reason::SUCCESS, None).close.is_none());
-        self.lose(connection); // the socket, as the shell sees it
+        self.lose(connection); // the I/O layer sees the socket close
     }
 
-    /// Time passes.
+    /// Advances the time and fires the timers that are due.
     fn pass(&mut self, seconds: u64) {
         self.now += seconds * 1000;
         while self.broker.next_deadline().is_some_and(|at| at <= self.now) {
@@ -357,12 +357,12 @@ impl Site {
         }
     }
 
-    /// The gateway is killed, and starts again from its records.
+    /// Simulates a crash and restores the broker from its records.
     fn restart(&mut self) {
         self.restart_after(0);
     }
 
-    /// The same, after a time by its clock.
+    /// Like `restart`, but with `away_ms` of downtime by the gateway's clock.
     fn restart_after(&mut self, away_ms: Millis) {
         self.now += away_ms;
         let limits = self.broker.limits.clone();

@@ -53,7 +53,7 @@ fn what_may_not_be_published_is_refused_and_reaches_nobody() {
     assert_eq!(site.send(a, message("no", AtMostOnce, "x")), None);
     let (b, ..) = site.try_connect(v311("b", true), who("", &["no"]));
     assert_eq!(site.send(b, message("no", AtMostOnce, "x")), None);
-    // It cannot be told: cut off, it would come back with the same message, before all others.
+    // MQTT 3.1.1 has no error code for this. If disconnected, the client would resend the same message first.
     assert_eq!(site.send(b, message("no", AtLeastOnce, "x")), Some(Reason::SUCCESS));
     assert_eq!(site.broker.counts().dropped.not_allowed, 5);
     assert_eq!(site.denied, vec![Denied::Publish("no".into()); 5], "each is told to the log of refusals");
@@ -75,7 +75,7 @@ fn a_connection_whose_records_were_not_taken_is_answered_nothing_more() {
     }
 }
 
-/// Over the sender's quota, for one.
+/// For example, a message that exceeds the sender's quota.
 #[test]
 fn what_the_shell_refuses_is_answered_in_its_turn_and_reaches_nobody() {
     let mut site = Site::new();
@@ -103,7 +103,7 @@ fn what_the_shell_refuses_is_answered_in_its_turn_and_reaches_nobody() {
     assert_eq!(reaction.replies, expected);
     assert!(site.take(a).is_empty() && site.denied.is_empty());
     assert_eq!(site.broker.counts().dropped.not_allowed, 0);
-    // Its id is free again, and so is the window.
+    // The packet ID and the window slot are free again.
     assert_eq!(refuse(&mut site, third).replies, [Packet::Pubrec(over)]);
 }
 
@@ -177,7 +177,7 @@ fn what_can_never_be_stored_does_not_hold_up_a_3_1_1_client() {
     let mut got = site.payloads(s);
     got.sort();
     assert_eq!(got, ["1", "2", "3"], "the site has it all the same");
-    // 5.0 is told.
+    // An MQTT 5.0 client gets a reason code.
     let b = site.connect(lasting("b"));
     site.publish(b, publish(1, AtLeastOnce));
     let replies = site.stored(b, &[(pid(1), unfit())]).replies;
@@ -209,7 +209,7 @@ fn what_comes_again_because_the_outbox_was_full_is_not_handed_out_again() {
         }
         assert_eq!(site.stored(a, &[(pid(1), Ok(())), (pid(2), Ok(()))]).replies.len(), 2);
         assert_eq!(site.payloads(s), ["x", "x"]);
-        // What is new is handed out, and so is what only looks like one that was refused.
+        // New messages are delivered, including one that only resembles a rejected message.
         for (id, dup, payload) in [(1, false, "x"), (2, true, "y")] {
             site.publish(a, publish(id, dup, payload));
             site.stored(a, &[(pid(id), Ok(()))]);
@@ -224,7 +224,7 @@ fn what_comes_again_because_the_outbox_was_full_is_not_handed_out_again() {
     }
 }
 
-/// Paho's default, `mosquitto_pub -c`: the session is kept here, and the client's own state is not.
+/// With Paho's defaults or `mosquitto_pub -c`, the broker keeps the session but the client loses its own state.
 #[test]
 fn a_client_that_lost_its_state_loses_no_message_under_a_packet_id_that_is_in_use() {
     for (connect, crash) in [(lasting("a"), false), (lasting("a"), true), (v311("a", false), false)] {
@@ -249,14 +249,14 @@ fn a_client_that_lost_its_state_loses_no_message_under_a_packet_id_that_is_in_us
         let third = new(&mut site, a, "3");
         assert_ne!(second, third);
         assert_eq!(site.stored(a, &[(pid(1), Ok(()))]).replies, [Packet::Pubrec(ack(pid(1)))]);
-        // The same one is the same one.
+        // A true retransmission is still recognized.
         let a = again(&mut site);
         assert!(matches!(site.publish(a, message("t", ExactlyOnce, "3")).0, Published::Answered));
         assert_eq!(site.packet(a, Packet::Pubrel(ack(pid(1)))).replies, [Packet::Pubcomp(ack(pid(1)))]);
     }
 }
 
-/// The outbox knows a name for as long as its window; a client may be away for longer.
+/// The outbox remembers a message ID only for its deduplication window, and a client may be offline for longer.
 #[test]
 fn what_is_stored_when_its_connection_is_gone_is_not_stored_again() {
     for crash in [false, true] {
@@ -295,7 +295,7 @@ fn what_is_stored_when_its_connection_is_gone_is_not_stored_again() {
     }
 }
 
-/// What comes late is about what was sent then.
+/// A late store result belongs to the earlier message.
 #[test]
 fn a_late_result_does_not_count_for_another_message_under_the_same_packet_id() {
     let mut site = Site::new();
@@ -333,7 +333,7 @@ fn a_qos_2_message_is_stored_once_however_often_it_comes() {
     assert!(site.take(s).is_empty(), "local subscribers get it when it is stored");
     assert!(matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, Published::Pending));
     site.lose(a);
-    // Not answered: it comes again, under the same name, also after a crash.
+    // An unacknowledged message is resent and gets the same ID, even after a crash.
     site.restart();
     let s = site.connect(connect("s"));
     site.subscribe(s, vec![filter("t", ExactlyOnce)]);
@@ -345,7 +345,7 @@ fn a_qos_2_message_is_stored_once_however_often_it_comes() {
     }
     assert_eq!(site.stored(a, &[(pid(1), Ok(()))]).replies, [Packet::Pubrec(ack(pid(1)))]);
     assert_eq!(site.payloads(s), ["x"]);
-    // Answered: it is not stored again, also after a crash.
+    // An acknowledged message is not stored again, even after a crash.
     let (published, reaction) = site.publish(a, message("t", ExactlyOnce, "x"));
     assert!(matches!(published, Published::Answered));
     assert_eq!(reaction.replies, [Packet::Pubrec(ack(pid(1)))]);
@@ -353,7 +353,7 @@ fn a_qos_2_message_is_stored_once_however_often_it_comes() {
     let (a, _) = site.resumes(lasting("a"));
     assert!(matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, Published::Answered));
     assert_eq!(site.packet(a, Packet::Pubrel(ack(pid(1)))).replies, [Packet::Pubcomp(ack(pid(1)))]);
-    // Released: the id is for another message.
+    // After the release, the packet ID identifies a new message.
     match site.publish(a, message("t", ExactlyOnce, "y")).0 {
         Published::New { name: Some(other), .. } => assert_ne!(other, name),
         other => panic!("{other:?}"),
@@ -432,7 +432,7 @@ fn a_topic_with_too_many_levels_is_refused_and_reaches_nobody() {
         let retained = Publish { retain: true, ..message(&wrong, qos, "x") };
         assert_eq!(site.send(a, retained), Some(Reason::TOPIC_NAME_INVALID));
     }
-    // By an alias, too.
+    // The same applies with a topic alias.
     let aliased = |topic: &str| with(message(topic, AtLeastOnce, "x"), |p| p.topic_alias = NonZeroU16::new(1));
     assert_eq!(site.send(a, aliased(&wrong)), Some(Reason::TOPIC_NAME_INVALID));
     assert_eq!(site.send(a, aliased("")), Some(Reason::TOPIC_NAME_INVALID));
@@ -441,13 +441,13 @@ fn a_topic_with_too_many_levels_is_refused_and_reaches_nobody() {
     assert_eq!(site.broker.counts().dropped.not_allowed, 7);
     assert_eq!(site.payloads(s), ["x"; 2]);
     assert_eq!(site.broker.counts().retained, 0);
-    // 3.1.1 has no code, and the end of the connection would only bring it back.
+    // MQTT 3.1.1 has no reason code, and a disconnect would only make the client resend the message.
     let b = site.connect(v311("b", true));
     assert!(!storing(&site.publish(b, message(&wrong, AtMostOnce, "x")).0));
     for qos in [AtLeastOnce, ExactlyOnce] {
         assert_eq!(site.send(b, message(&wrong, qos, "x")), Some(Reason::SUCCESS));
     }
-    // What comes from a bridge.
+    // The same applies to messages from a bridge.
     let own = Message {
         topic: wrong.as_str().into(),
         qos: AtLeastOnce,
@@ -461,7 +461,7 @@ fn a_topic_with_too_many_levels_is_refused_and_reaches_nobody() {
     assert!(site.payloads(s).is_empty());
 }
 
-/// Its payload was never kept. Cut off, the client would come back with it, before everything else that it has.
+/// The payload is never buffered. If disconnected, the client would resend this message before all others.
 #[test]
 fn a_message_that_is_too_large_is_answered_in_its_turn_and_reaches_nobody() {
     for (version, reason) in [(Version::V5, Reason::QUOTA_EXCEEDED), (Version::V311, Reason::SUCCESS)] {
@@ -491,7 +491,7 @@ fn a_message_that_is_too_large_is_answered_in_its_turn_and_reaches_nobody() {
     }
 }
 
-/// The next messages come without the topic.
+/// Later messages carry only the alias.
 #[test]
 fn the_topic_alias_of_a_message_that_is_too_large_counts() {
     let mut site = Site::new();
@@ -558,7 +558,7 @@ fn retained_messages_have_bounds_and_beyond_them_live_subscribers_get_the_messag
     assert_eq!(site.send(a, Publish { qos: ExactlyOnce, ..retain("3", "x") }), Some(Reason::QUOTA_EXCEEDED));
     assert_eq!(site.send(a, retain("1", "y")), Some(Reason::SUCCESS), "in place of another");
     assert_eq!(site.send(a, retain("4", "")), Some(Reason::SUCCESS), "to clear needs no room");
-    // 3.1.1 has no answer for it: the message is taken, and not retained.
+    // MQTT 3.1.1 has no reason code for this, so the message is accepted but not retained.
     let b = site.connect(v311("b", true));
     assert_eq!(site.send(b, retain("3", "z")), Some(Reason::SUCCESS));
     assert_eq!(site.payloads(s), ["x", "x", "x", "y", "", "z"]);

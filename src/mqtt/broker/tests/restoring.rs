@@ -1,8 +1,8 @@
-//! The records: what is promised is in them, and they give the state again.
+//! Tests that journal records cover everything acknowledged and restore the broker's state.
 
 use super::*;
 
-/// A subscriber that has been away, with two messages waiting; its publisher.
+/// Queues two messages for an offline subscriber and returns the publisher.
 fn waiting(site: &mut Site) -> ConnectionId {
     let s = site.connect(lasting("s"));
     site.subscribe_as(s, vec![filter("t", ExactlyOnce)], Some(5));
@@ -161,7 +161,7 @@ fn what_the_gateway_publishes_itself_is_kept_only_where_it_says_so() {
     assert_eq!(site.broker.counts().retained, 0);
 }
 
-/// All that is alive, in pieces of so many bytes.
+/// Compacts the live state into batches of about `max_bytes`.
 fn tidied(site: &Site, max_bytes: usize) -> Vec<Vec<Record>> {
     let (mut pieces, mut cursor) = (Vec::new(), Some(TidyCursor::default()));
     while let Some(at) = cursor {
@@ -187,7 +187,7 @@ fn tidying_goes_in_pieces_that_give_the_same_state() {
         assert!(pieces.len() > 1 || max_bytes == 100_000);
         let largest = pieces.iter().map(|p| p.iter().map(|r| store::encode(r).len()).sum::<usize>()).max();
         assert!(largest < Some(max_bytes + 400), "{largest:?} {max_bytes}");
-        // Over the old records, and without them.
+        // Restores both with and without the old records.
         for mut records in [site.records.clone(), Vec::new()] {
             records.extend(pieces.concat());
             let mut again = Site::new();
@@ -200,7 +200,7 @@ fn tidying_goes_in_pieces_that_give_the_same_state() {
     }
 }
 
-/// Devices that do not come back after a power cut would be "online" for ever.
+/// Otherwise devices that do not return after a power failure would stay "online" forever.
 #[test]
 fn a_retained_will_is_published_after_a_crash_also_where_its_session_was_not_to_last() {
     for tidy in [false, true] {
@@ -224,7 +224,8 @@ fn a_retained_will_is_published_after_a_crash_also_where_its_session_was_not_to_
     }
 }
 
-/// What comes together with something that the journal does not take is not stored, and who leaves does not send it again.
+/// Messages that arrive together with a failed journal write are not stored, and a departing client does not resend
+/// them.
 #[test]
 fn who_leaves_a_session_that_ends_with_its_connection_needs_no_journal() {
     let mut site = Site::new();
@@ -236,7 +237,8 @@ fn who_leaves_a_session_that_ends_with_its_connection_needs_no_journal() {
     assert!(site.disconnect(client, Reason::SUCCESS, None).records.is_empty());
 }
 
-/// A clock without battery: 2099 once, and right again. All sessions with all that waits for them would be gone.
+/// A clock without a battery reads 2099 for one start and is then correct. That must not expire all sessions and their
+/// queues.
 #[test]
 fn one_start_with_a_clock_far_ahead_ends_no_session() {
     let mut site = Site::new();
@@ -251,7 +253,7 @@ fn one_start_with_a_clock_far_ahead_ends_no_session() {
         site.restart_after(away_ms);
         assert_eq!(site.broker.counts().sessions, 1, "{away_ms}");
     }
-    // What was left of its time is left.
+    // The session keeps its remaining lifetime.
     site.pass(1_799);
     let (s, present) = site.resumes(lasting("s"));
     assert!(present);

@@ -1,4 +1,4 @@
-//! What an identity left behind is judged when it takes effect, by what the identity may do then.
+//! Tests that an identity's deferred actions are checked against its permissions at the time they take effect.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn let_in(site: &Site, owner: &'static str) {
     site.today.out.lock().unwrap().remove(owner);
 }
 
-/// A client of `owner`, whose credential is in force while `owner` may come in.
+/// Connects a client whose credential is valid until `owner` is blocked.
 fn client(site: &mut Site, connect: Connect, owner: &'static str) -> ConnectionId {
     #[derive(Debug)]
     struct Credential(&'static str, Arc<Today>);
@@ -58,7 +58,7 @@ fn a_will_whose_identity_was_shut_out_is_not_published_and_that_is_said() {
         assert_eq!(topics(&site), ["will/press"], "{delay_s} {restarts}");
         let (owner, client_id, topic) = ("thief".into(), "thief".into(), "cmd/open".into());
         assert_eq!(site.withheld, [Withheld { owner, client_id, topic }]);
-        // It does not come later either.
+        // The will is not published later either.
         let_in(&site, "thief");
         site.restart();
         site.pass(10_000);
@@ -77,7 +77,7 @@ fn a_will_on_a_topic_that_its_identity_has_lost_is_not_published() {
     assert_eq!((topics(&site).len(), site.withheld.len()), (0, 1));
 }
 
-/// "online" is not true any more, and the will that would say so is not published.
+/// The retained "online" is stale, and the will that would replace it is withheld.
 #[test]
 fn what_a_withheld_will_would_have_replaced_is_gone() {
     let mut site = Site::new();
@@ -137,7 +137,7 @@ fn commands_that_wait_go_with_the_operator_who_sent_them() {
     assert_eq!(site.broker.counts().queued, 0);
 }
 
-/// The disk takes its time, and the operator is shut out meanwhile.
+/// The operator is blocked while a slow disk write is in progress.
 #[test]
 fn a_qos_2_command_that_is_stored_too_late_is_no_command() {
     let mut site = Site::new();

@@ -1,4 +1,5 @@
-//! Shared subscriptions: a member that does not read, one that leaves, and what others get of its messages (MQTT 5.0 §4.8.2).
+//! Tests shared subscriptions with members that stall or leave, and the reassignment of their messages (MQTT 5.0
+//! §4.8.2).
 
 use super::*;
 
@@ -10,7 +11,7 @@ fn member(site: &mut Site, connect: Connect, qos: QoS) -> ConnectionId {
     member
 }
 
-/// One at a time, so that the others wait.
+/// Returns a CONNECT with a receive maximum of 1, so that further messages are queued.
 fn slow(client_id: &str) -> Connect {
     Connect { receive_maximum: NonZeroU16::MIN, ..lasting(client_id) }
 }
@@ -23,7 +24,7 @@ fn send_all(site: &mut Site, qos: QoS, payloads: &[&str]) {
     site.bye(p);
 }
 
-/// Who does not read gets no more than it has room for; the others get the rest.
+/// A stalled member gets only what fits in its queue, and the other members get the rest.
 #[test]
 fn a_member_that_does_not_read_swallows_nothing() {
     for qos in [AtLeastOnce, ExactlyOnce, AtMostOnce] {
@@ -41,7 +42,7 @@ fn a_member_that_does_not_read_swallows_nothing() {
     }
 }
 
-/// Also an absent one, which can keep it, before one that cannot take it.
+/// Even an offline member with queue space is preferred over a member with a full queue.
 #[test]
 fn a_member_without_room_comes_last() {
     let mut site = Site::with(Limits { max_queued: 2, ..limits() });
@@ -55,7 +56,7 @@ fn a_member_without_room_comes_last() {
     assert_eq!(site.payloads(absent), ["3", "4"]);
 }
 
-/// What the others get of what waited for one whose session ends, the first of which it was sent.
+/// Returns the messages that other members inherit when a session ends after its first queued message was sent.
 fn inherited(published: QoS, subscribed: QoS, end: impl FnOnce(&mut Site, ConnectionId)) -> Vec<String> {
     let mut site = Site::new();
     let leaver = member(&mut site, slow("leaver"), subscribed);
@@ -65,7 +66,7 @@ fn inherited(published: QoS, subscribed: QoS, end: impl FnOnce(&mut Site, Connec
     end(&mut site, leaver);
     let got = site.receive(other);
     assert!(got.iter().all(|p| !p.dup && p.qos == published.min(subscribed)));
-    // The same after a crash that follows.
+    // The result survives a subsequent crash.
     site.restart();
     let (other, _) = site.resumes(lasting("other"));
     assert_eq!(site.payloads(other), [""; 0], "once");
@@ -87,7 +88,7 @@ fn a_member_whose_session_ends_leaves_its_messages_to_the_others() {
 #[test]
 fn a_session_ends_by_time_or_a_clean_start_as_well() {
     let expires = |site: &mut Site, leaver| {
-        site.broker.stop(); // nothing is given away before
+        site.broker.stop(); // prevents earlier reassignment
         site.lose(leaver);
         site.pass(3_599);
         assert_eq!(site.broker.counts().queued, 3);
@@ -114,7 +115,7 @@ fn a_clean_session_leaves_its_messages_too() {
     assert_eq!(site.payloads(absent), ["1", "2"], "and they are on disk there");
 }
 
-/// [MQTT-4.8.2-4]: what it was sent waits for it; what was never sent does not.
+/// [MQTT-4.8.2-4]: messages already sent stay with the member, and unsent ones are reassigned.
 #[test]
 fn a_member_that_is_away_gives_what_it_was_not_sent_to_those_that_are_there() {
     for qos in [AtLeastOnce, ExactlyOnce] {
@@ -138,7 +139,7 @@ fn a_member_that_is_away_gives_what_it_was_not_sent_to_those_that_are_there() {
     }
 }
 
-/// §4.8.2: one copy is its own, the other is the group's.
+/// MQTT 5.0 §4.8.2: one copy is for the client's own subscription and one is for the group.
 #[test]
 fn who_subscribes_for_itself_and_for_a_group_has_two_copies_and_ends_each_alone() {
     for qos in [AtLeastOnce, ExactlyOnce] {
@@ -176,7 +177,7 @@ fn who_is_taken_over_keeps_its_messages() {
     assert_eq!(site.payloads(leaver), ["3", "4"]);
 }
 
-/// When the gateway stops, the last one to be closed would get everything.
+/// Otherwise the last member closed during shutdown would get all messages.
 #[test]
 fn nothing_moves_when_the_gateway_stops() {
     let mut site = Site::new();
@@ -191,7 +192,7 @@ fn nothing_moves_when_the_gateway_stops() {
     }
 }
 
-/// They are messages of a group; who is in another one of the same name gets none.
+/// The messages belong to one group. Members of another group with the same name get none.
 #[test]
 fn only_members_of_the_same_group_inherit() {
     let mut site = Site::new();
@@ -210,7 +211,7 @@ fn only_members_of_the_same_group_inherit() {
     assert!(others.iter().all(|&other| site.take(other).is_empty()));
 }
 
-/// Those that have no room get nothing, and what nobody takes is counted.
+/// Members with full queues inherit nothing, and the dropped messages are counted.
 #[test]
 fn what_no_other_member_has_room_for_is_counted() {
     let mut site = Site::with(Limits { max_queued: 3, ..limits() });

@@ -30,7 +30,7 @@ fn each_filter_gets_its_own_answer() {
     assert_eq!(site.denied, denied);
 }
 
-/// Paho `test_subscribe_failure` wants one topic refused, and its other tests want `#` and `+/+`.
+/// Paho's `test_subscribe_failure` needs one topic denied, while its other tests need `#` and `+/+` allowed.
 #[test]
 fn what_is_denied_to_all_comes_through_no_wider_filter() {
     let deny_subscribe = ["test/secret".to_owned(), "devices/{device}/key".to_owned()].into();
@@ -59,7 +59,7 @@ fn what_is_denied_to_all_comes_through_no_wider_filter() {
     }
     let (a, ..) = site.try_connect(lasting("a"), who("press-7", &[]));
     assert_eq!(site.payloads(a), ["test/open", "devices/press-8/key"], "queued");
-    // Of a group it goes to who may have it.
+    // In a shared subscription, the message goes to a member that may receive it.
     let (c, ..) = site.try_connect(connect("c"), who("press-8", &[]));
     for member in [a, c] {
         site.subscribe(member, vec![filter("$share/g/devices/#", AtLeastOnce)]);
@@ -132,7 +132,7 @@ fn retain_handling_says_when_retained_messages_come() {
     let t = || filter("t", AtLeastOnce);
     for (how, expected) in [
         (RetainHandling::DoNotSend, 0),
-        (RetainHandling::SendIfNew, 0), // known since then
+        (RetainHandling::SendIfNew, 0), // the subscription exists by now
         (RetainHandling::Send, 1),
         (RetainHandling::Send, 1),
     ] {
@@ -199,7 +199,7 @@ fn overlapping_subscriptions_give_one_message_with_the_highest_qos_and_all_ident
     assert_eq!(ids(&site.receive(a)[0]), [7], "of the subscription that asked for it");
 }
 
-/// It drops a message that has several identifiers.
+/// Node-RED drops a message that has several subscription identifiers.
 #[test]
 fn node_red_gets_a_copy_for_each_identifier() {
     let mut site = Site::new();
@@ -219,7 +219,7 @@ fn node_red_gets_a_copy_for_each_identifier() {
     let got = copies(&mut site, a);
     assert_eq!(got.iter().map(|(ids, _)| &ids[..]).collect::<Vec<_>>(), [[1], [2], [3]]);
     assert!(got.iter().any(|(_, qos)| *qos == ExactlyOnce), "the highest QoS [MQTT-3.3.4-2]: {got:?}");
-    // What waits for it survives a crash as well.
+    // The queued copies also survive a crash.
     site.bye(a);
     let p = site.connect(connect("p"));
     site.send(p, message("t/a", ExactlyOnce, "x"));
@@ -272,7 +272,7 @@ fn a_shared_message_goes_to_whom_can_take_it_now() {
     assert_eq!(site.broker.counts().queued, 2, "one of them is that of the absent");
     let (absent, _) = site.resumes(lasting("absent"));
     assert_eq!(site.payloads(absent), ["kept"]);
-    // QoS 0 is not for the absent.
+    // QoS 0 messages are not queued for offline members.
     for c in [absent, busy, free] {
         site.bye(c);
     }
@@ -305,7 +305,7 @@ fn a_client_can_get_all_retained_messages_although_its_queue_is_short() {
     assert_eq!(site.receive(a).len(), 0, "what it no longer wants does not come");
 }
 
-/// Who shows values would show the old one until the next comes.
+/// Otherwise a dashboard would show the stale value until the next update.
 #[test]
 fn a_retained_value_does_not_come_after_a_newer_one_of_its_topic() {
     for qos in [AtMostOnce, AtLeastOnce, ExactlyOnce] {
@@ -327,7 +327,7 @@ fn a_retained_value_does_not_come_after_a_newer_one_of_its_topic() {
     }
 }
 
-/// Also more bytes than may wait, at any QoS, and one message that is larger than that alone.
+/// This holds at any QoS, even if the total or a single message exceeds the queue's byte limit.
 #[test]
 fn all_retained_messages_arrive_however_many_bytes_they_are() {
     for qos in [AtMostOnce, AtLeastOnce, ExactlyOnce] {
@@ -370,7 +370,7 @@ fn ten_thousand_retained_messages_for_a_thousand_filters_come_in_small_turns() {
         turns += 1;
     }
     assert_eq!(seen, 20_000);
-    // 1,000 filters look at all of them, but for where they can see that there is nothing.
+    // Each of the 1,000 filters scans all retained messages, except for ranges that cannot match.
     assert!((20..20_000).contains(&turns), "{turns}");
 }
 
@@ -407,7 +407,7 @@ mod pulls {
         ]
     }
 
-    /// A subscriber with a window of two and a queue of two, and what it has to get: by filter and topic, the payload.
+    /// A subscriber with a window and a queue of two, and the payloads it must receive per filter and topic.
     struct Trial {
         site: Site,
         p: ConnectionId,
@@ -431,7 +431,7 @@ mod pulls {
                     self.next += 1;
                     let payload = if *empty { String::new() } else { self.next.to_string() };
                     self.site.send(self.p, retain(&topic, ExactlyOnce, &payload));
-                    self.owed.retain(|(_, owed), _| *owed != topic); // it comes live, if there is room
+                    self.owed.retain(|(_, owed), _| *owed != topic); // delivered live if the queue has space
                     if *empty {
                         self.retained.remove(&topic);
                     } else {
@@ -464,7 +464,7 @@ mod pulls {
                 Op::Reconnect => {
                     self.site.lose(self.a);
                     self.under_way.clear();
-                    self.owed.retain(|_, (_, qos)| *qos != AtMostOnce); // it may have been on its way
+                    self.owed.retain(|_, (_, qos)| *qos != AtMostOnce); // may have been in flight
                     self.a = self.site.resumes(narrow()).0;
                 }
             }
@@ -555,7 +555,8 @@ fn what_came_by_a_bridge_expires_as_its_publisher_said() {
     assert!(site.receive(a).is_empty());
 }
 
-/// Found by a flood: 5,000 times `#` in one packet, with 5,000 retained messages, stopped the gateway for more than twenty seconds.
+/// Found in a flood test: 5,000 `#` filters in one packet, with 5,000 retained messages, stalled the gateway for over
+/// 20 seconds.
 #[test]
 fn a_filter_that_comes_again_and_again_is_searched_for_once_and_only_while_there_is_room() {
     let mut site = Site::with(Limits { max_queued_bytes: 100_000, ..limits() });
@@ -575,7 +576,8 @@ fn a_filter_that_comes_again_and_again_is_searched_for_once_and_only_while_there
     assert!(site.broker.counts().dropped.slow <= 50 * 20);
 }
 
-/// mosquitto with `topic # both` to us, and a bridge of ours with `local = true` from it: each message would go round for ever.
+/// With mosquitto bridging to us (`topic # both`) and our bridge reading from it (`local = true`), every message would
+/// loop forever.
 #[test]
 fn what_came_by_a_bridge_does_not_go_to_a_bridge() {
     let mut site = Site::new();
@@ -594,12 +596,12 @@ fn what_came_by_a_bridge_does_not_go_to_a_bridge() {
     };
     (0..4).for_each(|_| from_bridge(&mut site, false));
     assert_eq!((site.receive(theirs).len(), site.receive(a).len()), (0, 8));
-    // Its own do not come back either, and what others retain stays retained.
+    // The bridge's own messages are not echoed, and retained messages from others keep their flag.
     site.send(theirs, message("t", AtLeastOnce, "own"));
     assert!(site.receive(theirs).len() <= 1, "as a member of a group at most");
     site.send(a, retain("t", AtLeastOnce, "r"));
     assert!(site.receive(theirs)[0].retain);
-    // Also while it is away.
+    // The same holds while the bridge is offline.
     site.bye(theirs);
     from_bridge(&mut site, false);
     let (theirs, _) = site.resumes(bridge);

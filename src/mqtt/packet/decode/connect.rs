@@ -1,4 +1,4 @@
-//! CONNECT (MQTT 5.0 §3.1, 3.1.1 §3.1). [pure]
+//! Decodes CONNECT packets (MQTT 5.0 §3.1, 3.1.1 §3.1). [pure]
 
 use std::num::NonZeroU16;
 
@@ -10,7 +10,7 @@ use super::super::properties::{Block, DOES_NOT_BELONG};
 use super::super::reader::Reader;
 use super::super::{Connect, Properties, Publish, QoS, Reason, Version, Will};
 
-/// Bits of the connect flags (MQTT 5.0 §3.1.2.3).
+/// Bit masks of the connect flags byte (MQTT 5.0 §3.1.2.3).
 mod flag {
     pub(super) const RESERVED: u8 = 0x01;
     pub(super) const CLEAN_START: u8 = 0x02;
@@ -21,7 +21,7 @@ mod flag {
     pub(super) const USER_NAME: u8 = 0x80;
 }
 
-/// A fault, and the version in which the client understands CONNACK, once that is known.
+/// A protocol violation, with the protocol version to use for the CONNACK if it is already known.
 type Refusal = (Fault, Option<Version>);
 
 pub(super) fn connect(packet: &mut Reader<'_>) -> Result<Connect, Refusal> {
@@ -30,10 +30,11 @@ pub(super) fn connect(packet: &mut Reader<'_>) -> Result<Connect, Refusal> {
     Ok(Connect { bridge, ..connect })
 }
 
-/// Protocol name and level (MQTT 5.0 §3.1.2.1, §3.1.2.2, 3.1.1 the same).
+/// Reads the protocol name and level, returning the version and whether the client is a bridge (§3.1.2.1, §3.1.2.2 in
+/// both standards).
 fn protocol(packet: &mut Reader<'_>) -> Result<(Version, bool), Refusal> {
     const UNSUPPORTED: Fault =
-        fault(Reason::UNSUPPORTED_PROTOCOL_VERSION, "only MQTT 3.1.1 and 5.0 are spoken here (MQTT 5.0 §3.1.2.2)");
+        fault(Reason::UNSUPPORTED_PROTOCOL_VERSION, "only MQTT 3.1.1 and 5.0 are supported (MQTT 5.0 §3.1.2.2)");
     let unknown = |fault| (fault, None);
     let name = packet.string().map_err(unknown)?;
     let level = packet.u8().map_err(unknown)?;
@@ -41,9 +42,9 @@ fn protocol(packet: &mut Reader<'_>) -> Result<(Version, bool), Refusal> {
         // Bit 7 marks a bridge (mosquitto's `try_private`; seen in 2.0.11, where bridges of 5.0 do not set it).
         ("MQTT", 0x04 | 0x84) => Ok((Version::V311, level == 0x84)),
         ("MQTT", 5) => Ok((Version::V5, false)),
-        // A bridge asks again without the bit if it gets a refusal in the version of the other bits.
+        // A bridge retries without bit 7 if it is rejected in the version that the other bits name.
         ("MQTT", level) if level & 0x7F >= 5 => Err((UNSUPPORTED, Some(Version::V5))),
-        // "MQIsdp" is MQTT 3.1, whose CONNACK is that of 3.1.1.
+        // "MQIsdp" is MQTT 3.1, which uses the same CONNACK as 3.1.1.
         ("MQTT", _) | ("MQIsdp", 3) => Err((UNSUPPORTED, Some(Version::V311))),
         _ => Err((malformed("the protocol name is not MQTT (MQTT 5.0 §3.1.2.1, 3.1.1 §3.1.2.1)"), None)),
     }
@@ -109,7 +110,7 @@ fn check_flags(flags: u8, version: Version) -> Result<(), Fault> {
     Ok(())
 }
 
-/// MQTT 5.0 §3.1.2.11.
+/// Reads the CONNECT properties into `connect` (MQTT 5.0 §3.1.2.11).
 fn properties(packet: &mut Reader<'_>, connect: &mut Connect) -> Result<(), Fault> {
     let mut block = Block::from(packet)?;
     let mut authentication_data = false;
@@ -130,7 +131,7 @@ fn properties(packet: &mut Reader<'_>, connect: &mut Connect) -> Result<(), Faul
             PropertyId::AuthenticationMethod => {
                 connect.authentication_method = Some(block.reader().string()?.to_owned());
             }
-            // Read and dropped: no method is offered.
+            // Discarded, since no authentication method is supported.
             PropertyId::AuthenticationData => {
                 block.reader().binary()?;
                 authentication_data = true;
@@ -145,7 +146,7 @@ fn properties(packet: &mut Reader<'_>, connect: &mut Connect) -> Result<(), Faul
     Ok(())
 }
 
-/// MQTT 5.0 §3.1.3.2 to §3.1.3.4.
+/// Reads the will properties, topic and payload (MQTT 5.0 §3.1.3.2 to §3.1.3.4).
 fn will(packet: &mut Reader<'_>, flags: u8, version: Version) -> Result<Will, Fault> {
     let mut delay_s = 0;
     let mut properties = None;

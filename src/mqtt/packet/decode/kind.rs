@@ -1,6 +1,6 @@
-//! The types of packets (MQTT 5.0 §2.1.2). [pure]
+//! The MQTT control packet types (MQTT 5.0 §2.1.2). [pure]
 
-/// Of all 16, those that a client may not send included.
+/// All 16 packet types, including those that a client may not send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Reserved,
@@ -22,7 +22,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// From the first byte's upper half.
+    /// Returns the packet type for the upper four bits of a packet's first byte.
     pub(super) fn of(number: u8) -> Self {
         match number {
             1 => Self::Connect,
@@ -44,7 +44,7 @@ impl Kind {
         }
     }
 
-    /// As in the standard.
+    /// Returns the packet type's name as written in the standard.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Reserved => "packet",

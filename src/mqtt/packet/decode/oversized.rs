@@ -1,8 +1,8 @@
-//! Takes a PUBLISH that is too large off the wire without its payload. [pure]
+//! Consumes a PUBLISH that exceeds the size limit, discarding its payload. [pure]
 //!
-//! A client of 3.1.1 is not told how much is taken, and some libraries for 5.0 do not look: MQTT.js 5.16 and Paho for Python 2.2, read in
-//! their source. If the connection ended, as 5.0 has it (§3.2.2.3.6), the message would come back first on every new one, and nothing
-//! behind it would ever arrive.
+//! MQTT 3.1.1 clients are not told the limit, and some 5.0 libraries ignore it (MQTT.js 5.16 and Paho for Python 2.2,
+//! according to their source). If the connection were closed as 5.0 specifies (§3.2.2.3.6), the client would resend the
+//! message first on every reconnect, and no later message would ever arrive.
 
 use bytes::{Buf, BytesMut};
 
@@ -12,27 +12,29 @@ use super::super::{Publish, QoS, Reason, Version};
 use super::kind::Kind;
 use super::{publish, refuse, remaining_length};
 
-/// Most bytes before the payload: the longest topic, and as much again for the properties of 5.0. They are kept until the payload
-/// has come, because the answer needs the packet identifier, and the log the topic.
+/// Maximum bytes before an oversized payload: the longest topic, plus the same again for properties.
+///
+/// They stay buffered until the packet ends, because the reply needs the packet identifier and the log needs the topic.
 const HEAD_BYTES_MAX: usize = 128 << 10;
 
-/// A PUBLISH that is too large, while it comes. The bytes before its payload stay at the front of the buffer.
+/// An oversized PUBLISH that is still being received. The bytes before its payload stay at the front of the buffer.
 #[derive(Clone, Debug)]
 pub struct Oversized {
     version: Version,
     flags: u8,
-    /// Bytes of the fixed header.
+    /// Length of the fixed header, in bytes.
     header: usize,
-    /// Bytes of the whole packet.
+    /// Length of the whole packet, in bytes.
     total: usize,
-    /// Bytes before the payload; `None`: not all of them have come.
+    /// Offset of the payload, or `None` until everything before it has arrived.
     head: Option<usize>,
-    /// Bytes of the payload that have come.
+    /// Number of payload bytes received and discarded so far.
     discarded: usize,
 }
 
 impl Oversized {
-    /// Returns the packet at the front of `buffer` if it is a PUBLISH. Its fixed header must be there.
+    /// Starts tracking the packet at the front of `buffer`. Returns `None` if it is not a PUBLISH or its fixed header
+    /// is incomplete.
     pub fn at_front(buffer: &[u8], version: Version) -> Option<Self> {
         let (&first, lengths) = buffer.split_first().filter(|(first, _)| Kind::of(**first >> 4) == Kind::Publish)?;
         let (body, bytes) = remaining_length(lengths)?;
@@ -40,13 +42,12 @@ impl Oversized {
         Some(Self { version, flags: first & 0x0F, header, total: header + body, head: None, discarded: 0 })
     }
 
-    /// Returns how many bytes of the payload were thrown away so far.
     pub fn discarded(&self) -> usize {
         self.discarded
     }
 
-    /// Goes on with the message in `coming`. When all of it has come, takes it off `buffer` and out of `coming`, and returns it with the
-    /// bytes of its packet; its payload is empty.
+    /// Discards more of the packet in `coming`. Once it is complete, consumes it from `buffer`, clears `coming`, and
+    /// returns it with an empty payload and its original size.
     pub fn take(coming: &mut Option<Self>, buffer: &mut BytesMut) -> Result<Option<(Publish, usize)>, PacketError> {
         let Some(packet) = coming else { return Ok(None) };
         let Some(message) = packet.discard(buffer).map_err(|fault| packet.refuse(fault))? else { return Ok(None) };
@@ -72,11 +73,11 @@ impl Oversized {
         Ok(Some(message))
     }
 
-    /// Returns where the payload begins, or `None` if more has to come first.
+    /// Returns the offset of the payload, or `None` if more bytes are needed.
     fn find_payload(&self, buffer: &[u8]) -> Result<Option<usize>, Fault> {
         const NO_END: Fault = fault(
             Reason::PACKET_TOO_LARGE,
-            "a message that is too large, with a topic and properties that do not end (MQTT 5.0 §3.2.2.3.6)",
+            "the message is too large, and its topic and properties are malformed or too long (MQTT 5.0 §3.2.2.3.6)",
         );
         let here = &buffer[..buffer.len().min(self.total)];
         let mut fields = Reader::new(&here[self.header..]);

@@ -1,8 +1,9 @@
-//! PUBLISH (MQTT 5.0 §3.3, 3.1.1 §3.3). [pure]
+//! Decodes PUBLISH packets (MQTT 5.0 §3.3, 3.1.1 §3.3). [pure]
 //!
-//! The payload is copied out of the read buffer. A part split off the buffer instead would keep all of it alive: one retained
-//! message of 20 bytes would hold 64 KiB that no limit counts, and the buffer could not be used again for the next read. The copy
-//! costs 6 ns more at 256 bytes and 0.7 µs at 64 KiB (`cargo bench --bench mqtt_packet`), far less than the disk that comes next.
+//! The payload is copied out of the read buffer, because a slice would keep the whole buffer alive. A retained message
+//! of 20 bytes would then hold 64 KiB that no limit counts, and the buffer could not be reused. The copy costs an extra
+//! 6 ns at 256 bytes and 0.7 µs at 64 KiB (`cargo bench --bench mqtt_packet`), far less than the disk write that
+//! follows.
 
 use std::num::NonZeroU16;
 
@@ -17,7 +18,7 @@ use super::super::{Properties, Publish, QoS, Reason, Version};
 const DUP: u8 = 0x08;
 const RETAIN: u8 = 0x01;
 
-/// MQTT 5.0 §3.3.1.
+/// Validates the QoS and DUP flags in the fixed header (MQTT 5.0 §3.3.1).
 pub(super) fn check_flags(flags: u8) -> Result<(), Fault> {
     match QoS::from_bits((flags >> 1) & 0x03) {
         None => Err(malformed("QoS 3 (MQTT 5.0 §3.3.1.2, 3.1.1 §3.3.1.2)")),
@@ -29,7 +30,7 @@ pub(super) fn check_flags(flags: u8) -> Result<(), Fault> {
 }
 
 pub(super) fn publish(flags: u8, packet: &mut Reader<'_>, version: Version) -> Result<Publish, Fault> {
-    let qos = QoS::from_bits((flags >> 1) & 0x03).unwrap_or_default(); // 3 was refused by `check_flags`
+    let qos = QoS::from_bits((flags >> 1) & 0x03).unwrap_or_default(); // `check_flags` has rejected QoS 3
     let topic = packet.topic_name()?;
     let packet_id = if qos == QoS::AtMostOnce { None } else { Some(packet.packet_id()?) };
     let properties = if version == Version::V5 { properties(packet)? } else { None };
@@ -49,7 +50,7 @@ pub(super) fn publish(flags: u8, packet: &mut Reader<'_>, version: Version) -> R
 
 const ALIAS_0: Fault = fault(Reason::TOPIC_ALIAS_INVALID, "topic alias 0 (MQTT 5.0 §3.3.2.3.4)");
 
-/// MQTT 5.0 §3.3.2.3.
+/// Reads the PUBLISH properties, returning `None` if there are none (MQTT 5.0 §3.3.2.3).
 fn properties(packet: &mut Reader<'_>) -> Result<Option<Box<Properties>>, Fault> {
     let mut block = Block::from(packet)?;
     if block.is_empty() {

@@ -1,4 +1,4 @@
-//! SUBSCRIBE and UNSUBSCRIBE (MQTT 5.0 §3.8, §3.10, 3.1.1 the same). [pure]
+//! Decodes SUBSCRIBE and UNSUBSCRIBE packets (§3.8 and §3.10 in both MQTT 5.0 and 3.1.1). [pure]
 
 use mqtt_protocol_core::mqtt::packet::PropertyId;
 
@@ -7,7 +7,8 @@ use super::super::properties::{Block, DOES_NOT_BELONG};
 use super::super::reader::Reader;
 use super::super::{FilterOptions, QoS, Reason, RetainHandling, Subscribe, Unsubscribe, Version};
 
-/// Filters of one packet. Four bytes on the wire become some 50 in memory; a client with more sends a second packet.
+/// Maximum number of filters per packet, since 4 bytes on the wire take about 50 in memory. Clients can send more in
+/// further packets.
 pub const FILTERS_MAX: usize = 10_000;
 
 const TOO_MANY: Fault = fault(Reason::QUOTA_EXCEEDED, "more than 10,000 filters; send them in several packets");
@@ -40,7 +41,7 @@ pub(super) fn subscribe(packet: &mut Reader<'_>, version: Version) -> Result<Sub
     if filters.is_empty() { Err(EMPTY) } else { Ok(Subscribe { packet_id, subscription_id, filters }) }
 }
 
-/// MQTT 5.0 §3.8.3.1; 3.1.1 §3.8.3 has only the QoS.
+/// Decodes the subscription options byte (MQTT 5.0 §3.8.3.1). In 3.1.1 it holds only the QoS (§3.8.3).
 fn options(filter: &str, bits: u8, version: Version) -> Result<FilterOptions, Fault> {
     let reserved = if version == Version::V5 { 0xC0 } else { 0xFC };
     if bits & reserved != 0 {

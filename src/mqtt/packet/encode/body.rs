@@ -1,4 +1,5 @@
-//! What follows the fixed header, packet by packet. Run twice: once to count, once to write. [pure]
+//! Encodes the variable header and payload of each packet type. Runs twice per packet: once to measure, once to
+//! write. [pure]
 
 use mqtt_protocol_core::mqtt::packet::PropertyId;
 
@@ -56,7 +57,7 @@ pub(super) fn body<S: Sink>(packet: &Packet, version: Version, to: &mut S) {
     }
 }
 
-/// A property block with its length in front (MQTT 5.0 §2.2.2.1).
+/// Writes a property block with its length prefix (MQTT 5.0 §2.2.2.1).
 fn block<S: Sink>(to: &mut S, properties: &dyn Fn(&mut dyn Sink)) {
     let mut count = Count::default();
     properties(&mut count);
@@ -65,7 +66,7 @@ fn block<S: Sink>(to: &mut S, properties: &dyn Fn(&mut dyn Sink)) {
 }
 
 fn connack<S: Sink>(connack: &Connack, v5: bool, to: &mut S) {
-    // No session with a refusal (MQTT-3.2.2-6; 3.1.1 MQTT-3.2.2-4).
+    // Session Present must be 0 in a rejection (MQTT-3.2.2-6, in 3.1.1 MQTT-3.2.2-4).
     to.u8(u8::from(connack.session_present && connack.reason == Reason::SUCCESS));
     to.u8(if v5 { connack.reason.0 } else { return_code(connack.reason) });
     if !v5 {
@@ -111,7 +112,7 @@ fn message_properties(properties: &Properties, to: &mut dyn Sink) {
     optional_field(to, PropertyId::ContentType, properties.content_type.as_deref());
 }
 
-/// The short forms, down to the packet identifier alone, are MQTT 5.0 §3.4.2.1 and §3.4.2.2.1.
+/// Writes an acknowledgment, omitting the reason code and properties where allowed (MQTT 5.0 §3.4.2.1, §3.4.2.2.1).
 fn ack<S: Sink>(ack: &Ack, v5: bool, to: &mut S) {
     to.u16(ack.packet_id.get());
     if !v5 || (ack.reason == Reason::SUCCESS && ack.reason_string.is_none()) {
@@ -203,7 +204,7 @@ fn connect_properties(connect: &Connect, to: &mut dyn Sink) {
     user_properties(to, &connect.user_properties);
 }
 
-/// MQTT 5.0 §3.8.3.1.
+/// Encodes the subscription options byte (MQTT 5.0 §3.8.3.1).
 fn options(filter: &FilterOptions) -> u8 {
     let retain_handling = match filter.retain_handling {
         RetainHandling::Send => 0,

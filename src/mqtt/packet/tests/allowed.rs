@@ -1,4 +1,4 @@
-//! Packets that look odd and are allowed: a strict decoder must not be stricter than the standards.
+//! Tests unusual but valid packets. The decoder must not be stricter than the MQTT specifications.
 
 use super::Version::{V5, V311};
 use super::*;
@@ -146,7 +146,7 @@ fn the_packet_after_next_waits_in_the_buffer() {
     assert_eq!(&buffer[..], b"\x30");
 }
 
-/// A part split off the read buffer would keep 64 KiB alive for it.
+/// A payload split off the read buffer would keep all 64 KiB of it allocated.
 #[test]
 fn a_payload_does_not_hold_on_to_the_read_buffer() {
     let mut decoder = connected(V311);
@@ -154,7 +154,7 @@ fn a_payload_does_not_hold_on_to_the_read_buffer() {
     buffer.extend_from_slice(&packet(0x30, b"\0\x01apayload"));
     let start = buffer.as_ptr();
     let kept = decoder.next(&mut buffer).unwrap();
-    buffer.reserve(65_536); // all of it again, without a new allocation: nobody else has a part
+    buffer.reserve(65_536); // reuses the allocation only if nothing else references it
     assert_eq!(buffer.as_ptr(), start);
     assert!(matches!(kept, Some(Packet::Publish(_))));
 }

@@ -1,4 +1,4 @@
-//! Any valid packet, for property tests.
+//! Generates arbitrary valid packets for property tests.
 
 use proptest::collection::vec;
 use proptest::option;
@@ -189,7 +189,7 @@ fn disconnect(version: Version) -> impl Strategy<Value = Packet> {
 const TAKEN: &[u8] = &[0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99];
 const KNOWN: &[u8] = &[0x00, 0x92];
 
-/// Whatever a client may send, but AUTH.
+/// Generates any client packet except AUTH.
 pub(super) fn client_packet(version: Version) -> impl Strategy<Value = Packet> {
     let unsubscribe = (packet_id(), vec(filter(), 1..5))
         .prop_map(|(packet_id, filters)| Packet::Unsubscribe(Box::new(Unsubscribe { packet_id, filters })));
@@ -207,12 +207,11 @@ pub(super) fn client_packet(version: Version) -> impl Strategy<Value = Packet> {
     ]
 }
 
-/// Either version.
 pub(super) fn version() -> impl Strategy<Value = Version> {
     prop_oneof![Just(Version::V311), Just(Version::V5)]
 }
 
-/// Any answer of a server, with reasons that its packet has.
+/// Generates any server response, with reason codes that are valid for its type.
 pub(super) fn server_packet(version: Version) -> impl Strategy<Value = Packet> {
     const CONNACK: &[u8] = &[0x80, 0x81, 0x84, 0x85, 0x86, 0x87, 0x88, 0x89, 0x8A, 0x8C, 0x90, 0x95, 0x97, 0x99, 0x9F];
     const SUBACK: &[u8] = &[0x00, 0x01, 0x02, 0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E];

@@ -1,4 +1,4 @@
-//! Every packet byte by byte, with the standards' own examples where they have one.
+//! Tests every packet type byte by byte, using the examples of the MQTT specifications where they exist.
 
 use super::Version::{V5, V311};
 use super::*;
@@ -7,13 +7,13 @@ fn ack(reason: Reason, text: Option<&str>) -> Ack {
     Ack { packet_id: id(0x1234), reason, reason_string: text.map(str::to_owned) }
 }
 
-/// Both ways: the bytes give the packet, the packet gives the bytes.
+/// Asserts that `bytes` decodes to `packet` and that `packet` encodes to `bytes`.
 fn both(version: Version, bytes: &[u8], packet: &Packet) {
     assert_eq!(decode(version, bytes).as_ref(), Ok(packet));
     assert_eq!(encoded(packet, version), bytes, "{packet:?}");
 }
 
-/// What only a server sends.
+/// Asserts the encoding of a packet that only servers send.
 fn sent(version: Version, packet: &Packet, bytes: &[u8]) {
     assert_eq!(encoded(packet, version), bytes, "{packet:?}");
 }
@@ -45,7 +45,7 @@ fn connect_3_1_1() {
     both(V311, &bytes, &Packet::Connect(Box::new(wanted)));
 }
 
-/// MQTT 5.0 §3.1.2.12: the same with a session expiry of 10 s; then all other properties.
+/// MQTT 5.0 §3.1.2.12: the example CONNECT with a session expiry of 10 s, plus all other properties.
 #[test]
 fn connect_5_0() {
     let properties = b"\x11\0\0\0\x0A\x21\0\x14\x27\0\0\x40\0\x22\0\x0A\x19\x01\x17\0\x15\0\x01m\x26\0\x01k\0\x01v";
@@ -244,7 +244,7 @@ fn connack_5_0() {
     sent(V5, &Packet::Connack(Box::new(full)), &packet(0x20, &body));
 }
 
-/// 3.1.1 §3.9.3.1, figure 3.26; there every refusal is 0x80, and UNSUBACK says nothing.
+/// MQTT 3.1.1 §3.9.3.1, figure 3.26. In 3.1.1 every failure is 0x80, and UNSUBACK has no reason codes.
 #[test]
 fn suback_and_unsuback() {
     let reasons = vec![Reason(0), Reason(2), Reason::TOPIC_FILTER_INVALID, Reason(1)];
@@ -257,7 +257,7 @@ fn suback_and_unsuback() {
     sent(V5, &Packet::Unsuback(answers), b"\xB0\x05\0\x0A\0\0\x11");
 }
 
-/// MQTT 5.0 §1.5.5, table 1-1: where the length grows by a byte.
+/// MQTT 5.0 §1.5.5, table 1-1: the values at which the length field grows by a byte.
 #[test]
 fn lengths_at_their_borders() {
     for (payload, header) in [
@@ -294,18 +294,19 @@ fn what_no_bytes_can_say_is_an_error_and_writes_nothing() {
     assert_eq!(&to[..], b"before");
 }
 
-/// The client is told the rule in both of the packets that can.
+/// Both CONNACK and DISCONNECT name the violated rule.
 #[test]
 fn a_refusal_says_why() {
     let error = decode(V5, b"\x32\x06\0\x01a\0\0\0").unwrap_err();
-    assert_eq!(error.to_string(), format!("PUBLISH refused, reason 0x82: {}", error.what));
+    assert_eq!(error.to_string(), format!("PUBLISH rejected with reason code 0x82: {}", error.what));
     let (answer, version) = error.answer_packet().unwrap();
     let words = error.what.clone().into_owned();
     let disconnect = Disconnect { reason: Reason::PROTOCOL_ERROR, session_expiry_s: None, reason_string: Some(words) };
     assert_eq!((answer, version), (Packet::Disconnect(Box::new(disconnect)), V5));
 }
 
-/// MQTT-3.1.2-24, MQTT-3.4.2-2: a reason string goes before a packet grows too large, and a message that is too large is not sent.
+/// MQTT-3.1.2-24, MQTT-3.4.2-2: the reason string is omitted if the packet would be too large, and an oversized message
+/// is not sent.
 #[test]
 fn a_client_gets_no_larger_packet_than_it_takes() {
     let up_to = |packet: &Packet, max| {

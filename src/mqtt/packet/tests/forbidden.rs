@@ -1,9 +1,9 @@
-//! Packets that the standards forbid, each refused for the rule that it breaks, and what the client is told.
+//! Tests that packets forbidden by the MQTT specifications are rejected for the right rule and with the right response.
 
 use super::Version::{V5, V311};
 use super::*;
 
-/// What is wrong, version, first byte, body, reason, words of the sentence.
+/// A test case: description, version, first byte, body, reason code and expected error text.
 pub(super) type Row = (&'static str, Version, u8, &'static [u8], u8, &'static str);
 
 pub(super) const STRINGS: &[Row] = &[
@@ -43,22 +43,22 @@ pub(super) const PUBLISH: &[Row] = &[
     ("properties longer than the packet", V5, 0x30, b"\0\x01a\x05\x23\0\x01", 0x81, "beyond the end"),
     ("a property cut by its block", V5, 0x30, b"\0\x01a\x02\x23\0\x01", 0x81, "beyond the end"),
     ("property length in too many bytes", V5, 0x30, b"\0\x01a\x80\0", 0x81, "more bytes than"),
-    ("property length without end", V5, 0x30, b"\0\x01a\x80\x80\x80\x80\x01", 0x81, "fourth byte"),
+    ("property length without end", V5, 0x30, b"\0\x01a\x80\x80\x80\x80\x01", 0x81, "more than four bytes"),
     ("topic alias 0", V5, 0x30, b"\0\x01a\x03\x23\0\0", 0x94, "alias 0"),
-    ("topic alias twice", V5, 0x30, b"\0\x01a\x06\x23\0\x01\x23\0\x01", 0x82, "twice"),
-    ("payload format 2", V5, 0x30, b"\0\x01a\x02\x01\x02", 0x82, "0 or 1"),
-    ("payload format twice", V5, 0x30, b"\0\x01a\x04\x01\x01\x01\x01", 0x82, "twice"),
-    ("expiry twice", V5, 0x30, b"\0\x01a\x0A\x02\0\0\0\x01\x02\0\0\0\x01", 0x82, "twice"),
-    ("content type twice", V5, 0x30, b"\0\x01a\x06\x03\0\0\x03\0\0", 0x82, "twice"),
-    ("response topic twice", V5, 0x30, b"\0\x01a\x08\x08\0\x01r\x08\0\x01r", 0x82, "twice"),
-    ("correlation data twice", V5, 0x30, b"\0\x01a\x06\x09\0\0\x09\0\0", 0x82, "twice"),
+    ("topic alias twice", V5, 0x30, b"\0\x01a\x06\x23\0\x01\x23\0\x01", 0x82, "duplicate property"),
+    ("payload format 2", V5, 0x30, b"\0\x01a\x02\x01\x02", 0x82, "neither 0 nor 1"),
+    ("payload format twice", V5, 0x30, b"\0\x01a\x04\x01\x01\x01\x01", 0x82, "duplicate property"),
+    ("expiry twice", V5, 0x30, b"\0\x01a\x0A\x02\0\0\0\x01\x02\0\0\0\x01", 0x82, "duplicate property"),
+    ("content type twice", V5, 0x30, b"\0\x01a\x06\x03\0\0\x03\0\0", 0x82, "duplicate property"),
+    ("response topic twice", V5, 0x30, b"\0\x01a\x08\x08\0\x01r\x08\0\x01r", 0x82, "duplicate property"),
+    ("correlation data twice", V5, 0x30, b"\0\x01a\x06\x09\0\0\x09\0\0", 0x82, "duplicate property"),
     ("subscription identifier", V5, 0x30, b"\0\x01a\x02\x0B\x01", 0x82, "subscription identifier"),
     ("a wildcard in a response topic", V5, 0x30, b"\0\x01a\x04\x08\0\x01#", 0x90, "wildcard"),
     ("an empty response topic", V5, 0x30, b"\0\x01a\x03\x08\0\0", 0x81, "response topic"),
     ("a property of CONNECT", V5, 0x30, b"\0\x01a\x05\x11\0\0\0\x01", 0x81, "belong"),
     ("a property of a will", V5, 0x30, b"\0\x01a\x05\x18\0\0\0\x01", 0x81, "belong"),
-    ("a property that is none", V5, 0x30, b"\0\x01a\x02\x04\0", 0x81, "not exist"),
-    ("a property of two bytes", V5, 0x30, b"\0\x01a\x03\x81\x01\0", 0x81, "not exist"),
+    ("a property that is none", V5, 0x30, b"\0\x01a\x02\x04\0", 0x81, "unknown property"),
+    ("a property of two bytes", V5, 0x30, b"\0\x01a\x03\x81\x01\0", 0x81, "unknown property"),
 ];
 
 pub(super) const OTHERS: &[Row] = &[
@@ -67,14 +67,14 @@ pub(super) const OTHERS: &[Row] = &[
     ("packet id 0", V311, 0x62, b"\0\0", 0x82, "identifier 0"),
     ("packet id 0", V5, 0x70, b"\0\0\0", 0x82, "identifier 0"),
     ("half a packet id", V5, 0x40, b"\x01", 0x81, "beyond the end"),
-    ("a reason in 3.1.1", V311, 0x40, b"\0\x01\0", 0x81, "behind the last"),
+    ("a reason in 3.1.1", V311, 0x40, b"\0\x01\0", 0x81, "after the last"),
     ("a reason that PUBACK has not", V5, 0x40, b"\0\x01\x92", 0x82, "reason code"),
     ("a reason that PUBREC has not", V5, 0x50, b"\0\x01\x01", 0x82, "reason code"),
     ("a reason that PUBREL has not", V5, 0x62, b"\0\x01\x80", 0x82, "reason code"),
     ("a reason that PUBCOMP has not", V5, 0x70, b"\0\x01\x10", 0x82, "reason code"),
     ("a property PUBACK has not", V5, 0x40, b"\0\x01\0\x03\x23\0\x01", 0x81, "belong"),
-    ("reason string twice", V5, 0x62, b"\0\x01\0\x06\x1F\0\0\x1F\0\0", 0x82, "twice"),
-    ("bytes behind the properties", V5, 0x70, b"\0\x01\0\0\0", 0x81, "behind the last"),
+    ("reason string twice", V5, 0x62, b"\0\x01\0\x06\x1F\0\0\x1F\0\0", 0x82, "duplicate property"),
+    ("bytes behind the properties", V5, 0x70, b"\0\x01\0\0\0", 0x81, "after the last"),
     ("flags of PUBACK", V311, 0x42, b"\0\x01", 0x81, "flags"),
     ("flags of PUBREC", V5, 0x51, b"\0\x01", 0x81, "flags"),
     ("flags of PUBREL", V311, 0x60, b"\0\x01", 0x81, "flags"),
@@ -102,17 +102,17 @@ pub(super) const OTHERS: &[Row] = &[
     ("retain handling 3", V5, 0x82, b"\0\x01\0\0\x01a\x30", 0x82, "retain handling"),
     ("no local, shared", V5, 0x82, b"\0\x01\0\0\x0A$share/g/a\x04", 0x82, "no local"),
     ("subscription identifier 0", V5, 0x82, b"\0\x01\x02\x0B\0\0\x01a\0", 0x82, "identifier 0"),
-    ("two subscription identifiers", V5, 0x82, b"\0\x01\x04\x0B\x01\x0B\x02\0\x01a\0", 0x82, "twice"),
+    ("two subscription identifiers", V5, 0x82, b"\0\x01\x04\x0B\x01\x0B\x02\0\x01a\0", 0x82, "duplicate property"),
     ("an identifier in too many bytes", V5, 0x82, b"\0\x01\x03\x0B\x81\0\0\x01a\0", 0x81, "more bytes than"),
     ("a property SUBSCRIBE has not", V5, 0x82, b"\0\x01\x03\x1F\0\0\0\x01a\0", 0x81, "belong"),
     ("a property UNSUBSCRIBE has not", V5, 0xA2, b"\0\x01\x02\x0B\x01\0\x01a", 0x81, "belong"),
-    ("a PINGREQ with a body", V311, 0xC0, b"\0", 0x81, "behind the last"),
-    ("a DISCONNECT with a body", V311, 0xE0, b"\0", 0x81, "behind the last"),
+    ("a PINGREQ with a body", V311, 0xC0, b"\0", 0x81, "after the last"),
+    ("a DISCONNECT with a body", V311, 0xE0, b"\0", 0x81, "after the last"),
     ("a server's reason", V5, 0xE0, b"\x8B", 0x82, "only a server"),
     ("a reason that is none", V5, 0xE0, b"\x01", 0x82, "reason code"),
     ("a server's property", V5, 0xE0, b"\0\x04\x1C\0\x01s", 0x81, "belong"),
-    ("expiry twice", V5, 0xE0, b"\0\x0A\x11\0\0\0\0\x11\0\0\0\0", 0x82, "twice"),
-    ("bytes behind DISCONNECT", V5, 0xE0, b"\0\0\0", 0x81, "behind the last"),
+    ("expiry twice", V5, 0xE0, b"\0\x0A\x11\0\0\0\0\x11\0\0\0\0", 0x82, "duplicate property"),
+    ("bytes behind DISCONNECT", V5, 0xE0, b"\0\0\0", 0x81, "after the last"),
     ("AUTH in 3.1.1", V311, 0xF0, b"\x18\x04\x15\0\x01m", 0x81, "type 15"),
     ("AUTH with success", V5, 0xF0, b"", 0x82, "success"),
     ("AUTH with success", V5, 0xF0, b"\0\x04\x15\0\x01m", 0x82, "success"),
@@ -151,7 +151,7 @@ fn refused(what: &str, mut decoder: Decoder, bytes: &[u8], reason: u8, words: &s
     }
 }
 
-/// What is wrong, body, reason, words, answer.
+/// A CONNECT test case: description, body, reason code, expected error text and response.
 pub(super) type Connects = (&'static str, &'static [u8], u8, &'static str, Answer);
 
 const TO_V311: Answer = Answer::Connack(V311);
@@ -182,17 +182,17 @@ pub(super) const CONNECTS: &[Connects] = &[
     ("an alias in a will", b"\0\x04MQTT\x05\x06\0\0\0\0\0\x03\x23\0\x01\0\x01w\0\0", 0x81, "belong", TO_V5),
     ("a password alone", b"\0\x04MQTT\x04\x42\0\0\0\0\0\x01p", 0x81, "without a user name", Answer::Silence),
     ("no password after all", b"\0\x04MQTT\x04\xC2\0\0\0\0\0\x01u", 0x81, "beyond the end", Answer::Silence),
-    ("bytes behind the password", b"\0\x04MQTT\x04\xC2\0\0\0\0\0\x01u\0\0x", 0x81, "behind the last", Answer::Silence),
-    ("bytes behind the client id", b"\0\x04MQTT\x05\x02\0\0\0\0\0x", 0x81, "behind the last", TO_V5),
+    ("bytes behind the password", b"\0\x04MQTT\x04\xC2\0\0\0\0\0\x01u\0\0x", 0x81, "after the last", Answer::Silence),
+    ("bytes behind the client id", b"\0\x04MQTT\x05\x02\0\0\0\0\0x", 0x81, "after the last", TO_V5),
     ("no client id, a session", b"\0\x04MQTT\x04\0\0\0\0\0", 0x85, "client identifier", TO_V311),
     ("NUL in a client id", b"\0\x04MQTT\x04\x02\0\0\0\x01\0", 0x81, "U+0000", Answer::Silence),
     ("NUL in a user name", b"\0\x04MQTT\x05\x82\0\0\0\0\0\0\x01\0", 0x81, "U+0000", TO_V5),
     ("no UTF-8 in a user name", b"\0\x04MQTT\x04\x82\0\0\0\0\0\x01\xFF", 0x81, "UTF-8", Answer::Silence),
     ("receive maximum 0", b"\0\x04MQTT\x05\x02\0\0\x03\x21\0\0\0\0", 0x82, "receive maximum 0", TO_V5),
     ("maximum packet size 0", b"\0\x04MQTT\x05\x02\0\0\x05\x27\0\0\0\0\0\0", 0x82, "packet size 0", TO_V5),
-    ("problem information 2", b"\0\x04MQTT\x05\x02\0\0\x02\x17\x02\0\0", 0x82, "0 or 1", TO_V5),
-    ("response information 2", b"\0\x04MQTT\x05\x02\0\0\x02\x19\x02\0\0", 0x82, "0 or 1", TO_V5),
-    ("receive maximum twice", b"\0\x04MQTT\x05\x02\0\0\x06\x21\0\x01\x21\0\x01\0\0", 0x82, "twice", TO_V5),
+    ("problem information 2", b"\0\x04MQTT\x05\x02\0\0\x02\x17\x02\0\0", 0x82, "neither 0 nor 1", TO_V5),
+    ("response information 2", b"\0\x04MQTT\x05\x02\0\0\x02\x19\x02\0\0", 0x82, "neither 0 nor 1", TO_V5),
+    ("receive maximum twice", b"\0\x04MQTT\x05\x02\0\0\x06\x21\0\x01\x21\0\x01\0\0", 0x82, "duplicate property", TO_V5),
     ("a message's property", b"\0\x04MQTT\x05\x02\0\0\x02\x01\x01\0\0", 0x81, "belong", TO_V5),
     ("a will's property", b"\0\x04MQTT\x05\x02\0\0\x05\x18\0\0\0\x01\0\0", 0x81, "belong", TO_V5),
     ("data without a method", b"\0\x04MQTT\x05\x02\0\0\x03\x16\0\0\0\0", 0x82, "without a method", TO_V5),
@@ -230,7 +230,7 @@ fn too_large_is_refused_from_the_fixed_header_alone() {
         let mut decoder = connected_with(version, 100);
         // 98 and a header of 2 bytes are 100; 99 are one too many.
         assert_eq!(decoder.next(&mut BytesMut::from(&[0x30, 98][..])), Ok(None));
-        refused("99 bytes", decoder.clone(), &[0x30, 99], 0x95, "101 bytes, and at most 100", answer);
+        refused("99 bytes", decoder.clone(), &[0x30, 99], 0x95, "101 bytes, the limit is 100", answer);
         refused("all", decoder, &[0x30, 0xFF, 0xFF, 0xFF, 0x7F], 0x95, "268435460 bytes", answer);
     }
     refused("a CONNECT", Decoder::new(100), &[0x10, 0x80, 0x01], 0x95, "131 bytes", Answer::Silence);
@@ -240,7 +240,7 @@ fn too_large_is_refused_from_the_fixed_header_alone() {
 fn a_length_is_no_longer_than_four_bytes_and_in_5_0_no_longer_than_it_must() {
     for (version, answer) in [(V311, Answer::Silence), (V5, Answer::Disconnect)] {
         let endless = [0xC0, 0x80, 0x80, 0x80, 0x80];
-        refused("endless", connected(version), &endless, 0x81, "fourth byte", answer);
+        refused("endless", connected(version), &endless, 0x81, "more than four bytes", answer);
     }
     refused("two bytes for 0", connected(V5), &[0xC0, 0x80, 0], 0x81, "more bytes than", Answer::Disconnect);
     let mut connect = vec![0x10, 0x8D, 0];

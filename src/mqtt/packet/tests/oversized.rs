@@ -1,4 +1,4 @@
-//! A message that is too large passes by, and the connection goes on.
+//! Tests that an oversized message is skipped and the connection stays open.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -13,7 +13,7 @@ const VERSIONS: [Version; 2] = [Version::V311, Version::V5];
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// However it is cut into pieces, and whatever follows it.
+    /// This holds for any fragmentation and any following packet.
     #[test]
     fn only_the_payload_of_a_message_that_is_too_large_is_lost(
         (version, message) in prop::sample::select(VERSIONS.to_vec()).prop_flat_map(|v| (Just(v), any::publish(v))),
@@ -56,7 +56,7 @@ fn what_is_too_large_and_no_message_ends_the_connection() {
     }
 }
 
-/// Otherwise anybody could have the gateway keep megabytes of properties.
+/// Otherwise any client could make the gateway buffer megabytes of properties.
 #[test]
 fn properties_that_do_not_end_end_the_connection() {
     let mut decoder = connected_with(Version::V5, 100);

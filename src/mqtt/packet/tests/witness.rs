@@ -1,4 +1,4 @@
-//! Our encoder, our decoder and the mqtt-protocol-core crate agree; and where the crate's parser does not do.
+//! Cross-checks the codec with the mqtt-protocol-core crate, and shows where that crate's parser falls short.
 
 use bytes::BytesMut;
 use mqtt_protocol_core::mqtt::Arc as CrateArc;
@@ -11,7 +11,7 @@ use super::any::{client_packet, server_packet, version};
 use super::forbidden::{CONNECTS, OTHERS, PUBLISH, STRINGS};
 use super::*;
 
-/// What the crate makes of a packet, written by the crate again.
+/// Parses a packet with mqtt-protocol-core and encodes it again.
 macro_rules! crate_says {
     ($packet:expr, $version:expr, $($first:literal => $type:ident $(($shared:ident))?),+) => {{
         let packet: &[u8] = $packet;
@@ -35,7 +35,7 @@ macro_rules! crate_says {
     };
 }
 
-/// The crate says how much it took, and leaves it to its caller to mind the rest.
+/// Rejects trailing bytes. The crate only reports how many bytes it consumed.
 fn whole(body: &[u8], taken: usize, written: Vec<u8>) -> Result<Vec<u8>, MqttError> {
     if taken == body.len() { Ok(written) } else { Err(MqttError::MalformedPacket) }
 }
@@ -70,7 +70,8 @@ proptest! {
         prop_assert_eq!(crate_says(&bytes, version), Ok(bytes));
     }
 
-    /// Values, not only bytes: a decoder and an encoder that swap two fields agree with each other.
+    /// Compares values as well as bytes, because a decoder and an encoder that swap the same two fields still
+    /// round-trip.
     #[test]
     fn the_crate_sees_the_same_values((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
         let bytes = encoded(&packet, version);
@@ -140,11 +141,11 @@ proptest! {
     }
 }
 
-/// Why the parsing is ours: with every new version of the crate, look again.
+/// Shows why Tidegate has its own parser. Recheck this with each new version of mqtt-protocol-core.
 #[test]
 fn the_crates_parser_is_no_base_for_a_strict_one() {
     let rows = [STRINGS, PUBLISH, OTHERS].concat();
-    // Fixed header and direction are its callers' to check.
+    // The crate leaves the fixed header and the direction for its caller to check.
     let rows =
         rows.iter().filter(|row| !matches!(row.2 >> 4, 0 | 2 | 9 | 11 | 13) && !["flags", "type 15"].contains(&row.5));
     let packets = rows.map(|(what, version, first, body, ..)| (*what, *version, packet(*first, body)));
@@ -161,17 +162,18 @@ fn the_crates_parser_is_no_base_for_a_strict_one() {
     }
     assert!(taken.len() * 3 > all.len(), "{} of {}: does it do better now?", taken.len(), all.len());
 
-    // It refuses what 5.0 allows, so that checking before or after it is not enough: a password without a user name (§3.1.2.9),
+    // The crate rejects a password without a user name, which MQTT 5.0 allows (§3.1.2.9), so extra checks around it are
+    // not enough.
     let password = packet(0x10, b"\0\x04MQTT\x05\x42\0\0\0\0\0\0\x01p");
     assert_eq!(crate_says(&password, Version::V5), Err(MqttError::ProtocolError));
-    // and ends the connection where SUBACK can say which of the filters is wrong.
+    // The crate fails the whole packet where SUBACK could reject only the invalid filter.
     let share = packet(0x82, b"\0\x01\0\0\x06$share\x01\0\x07$share/\x01");
     assert_eq!(crate_says(&share, Version::V5), Err(MqttError::MalformedPacket));
-    // It cannot tell a property that does not belong (0x81, §2.2.2.2) from one that is there twice (0x82),
+    // The crate cannot distinguish a misplaced property (0x81, §2.2.2.2) from a duplicate one (0x82).
     let foreign = packet(0x40, b"\0\x01\0\x03\x23\0\x01");
     let twice = packet(0x40, b"\0\x01\0\x06\x1F\0\0\x1F\0\0");
     assert_eq!(crate_says(&foreign, Version::V5), crate_says(&twice, Version::V5));
-    // and lengths that take more bytes than they need are gone once they are parsed.
+    // The crate accepts overlong length encodings, which cannot be detected after parsing.
     let overlong = packet(0x30, b"\0\x01a\x80\0x");
     assert_eq!(crate_says(&overlong, Version::V5), Ok(packet(0x30, b"\0\x01a\0x")));
 }

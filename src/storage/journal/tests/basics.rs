@@ -1,4 +1,4 @@
-//! What it does on a good day.
+//! Tests the journal without faults.
 
 use std::time::Duration;
 
@@ -120,8 +120,8 @@ async fn its_numbers_are_in_the_metrics() {
     for line in [
         "tidegate_journal_written_bytes_total{journal=\"mqtt\"} 116",
         "tidegate_journal_sync_seconds_count{journal=\"mqtt\"} 1",
-        "tidegate_journal_disk_bytes{journal=\"mqtt\"} 196", // and the note of the end,
-        "tidegate_journal_tidyings_total{journal=\"mqtt\"} 0",
+        "tidegate_journal_disk_bytes{journal=\"mqtt\"} 196", // includes the end marker
+        "tidegate_journal_compactions_total{journal=\"mqtt\"} 0",
         "tidegate_journal_errors_total{journal=\"mqtt\"} 0",
         "tidegate_journal_failing{journal=\"mqtt\"} 0",
         "tidegate_journal_damaged_total{journal=\"mqtt\"} 0",

@@ -1,4 +1,4 @@
-//! Bytes that changed, files that are gone: the start goes on, loses what was hit and nothing else, and says so.
+//! Tests corrupted and missing files. The journal must open, lose only the damaged records, and report the damage.
 
 use std::fs;
 
@@ -38,7 +38,7 @@ fn record(n: u32) -> Vec<u8> {
     n.to_le_bytes().into_iter().chain((0..len).map(|i| (n ^ i) as u8)).collect()
 }
 
-/// Records per segment, of a journal that was closed in order.
+/// Fills a journal, closes it cleanly and returns the records of each segment.
 async fn fill(dir: &Path) -> Vec<(u64, Vec<u32>)> {
     for start in 0..2 {
         let (journal, _) = open(dir, roomy());
@@ -61,13 +61,13 @@ async fn fill(dir: &Path) -> Vec<(u64, Vec<u32>)> {
     held
 }
 
-/// `None`: nobody wrote this.
+/// Returns the record's number, or `None` if the test never wrote these bytes.
 fn number_of(bytes: &[u8]) -> Option<u32> {
     let n = u32::from_le_bytes(bytes.get(..4)?.try_into().ok()?);
     (record(n) == bytes).then_some(n)
 }
 
-/// Does harm to one file; `true`: one byte of one frame changed.
+/// Damages one file. Returns `true` if only one byte of one frame changed.
 fn hurt(path: &Path, harm: &Harm, place: prop::sample::Index) -> bool {
     let mut bytes = fs::read(path).unwrap();
     let at = place.index(bytes.len());
@@ -107,11 +107,12 @@ proptest! {
             prop_assert!(found.is_sorted_by(|a, b| a < b), "{found:?}");
             let lost: Vec<u32> = (0..80).filter(|n| !found.contains(n)).collect();
             prop_assert!(lost.iter().all(|n| of_it.contains(n)), "{lost:?} of {held:?}");
-            // A note is hit, or a record.
+            // The changed byte is in either a marker or a single record.
             prop_assert!(!one_byte || lost.len() <= 1, "{lost:?}");
             prop_assert!(lost.is_empty() || journal.progress().borrow().tidy_due || journal.tidy_due().await);
 
-            // What is left is written anew; the harm stays for people to look at, and is not found again.
+            // Compaction rewrites the remaining records. The damaged file is kept for inspection and not reported
+            // again.
             if let Some(tidy) = journal.tidy(0) {
                 for n in &found {
                     tidy.append(&[record(*n)]).unwrap();

@@ -1,4 +1,4 @@
-//! Disks that are full or refuse, and too much to hold.
+//! Tests full disks, failing disks and overload.
 
 use std::fs;
 use std::process::Command;
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use super::*;
 use crate::journal::segment::faults;
 
-/// A file system of its own, unmounted at the end.
+/// A dedicated file system that is unmounted on drop.
 struct Mount(tempfile::TempDir);
 
 impl Mount {
-    /// `None` with the reason on standard error where this user may not mount.
+    /// Mounts a tmpfs. Prints the reason and returns `None` if this user may not mount.
     fn tmpfs(bytes: u64) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let options = format!("size={bytes}");
@@ -37,7 +37,7 @@ impl Drop for Mount {
     }
 }
 
-/// Writes everything alive anew, as often as it takes; how long that took.
+/// Retries compaction until it succeeds, and returns the elapsed time.
 async fn recover(journal: &Journal, alive: &[Vec<u8>]) -> Duration {
     let start = Instant::now();
     loop {
@@ -55,7 +55,7 @@ async fn recover(journal: &Journal, alive: &[Vec<u8>]) -> Duration {
     }
 }
 
-/// Appends one after the other until one is not taken; those that are durable, and why the last is not.
+/// Appends until a record fails. Returns the durable records and the error.
 async fn fill(journal: &Journal) -> (Vec<Vec<u8>>, String) {
     let mut taken = Vec::new();
     loop {
@@ -82,7 +82,7 @@ async fn on_a_disk_smaller_than_its_total_it_leaves_the_space_that_a_rewriting_n
     let (journal, _) = open(&dir, vast());
     for _ in 0..10 {
         let (taken, reason) = fill(&journal).await;
-        assert!(reason.contains("the disk has"), "{reason}");
+        assert!(reason.contains("the available disk space"), "{reason}");
         assert!((10..35).contains(&taken.len()), "{}", taken.len());
         recover(&journal, &taken[..10]).await;
     }
@@ -106,7 +106,7 @@ async fn a_disk_that_others_filled_loses_nothing_and_is_used_again_once_they_lea
     journal.close().await;
     drop(journal);
 
-    // The start needs no space.
+    // Opening the journal needs no free space.
     let (journal, mut alive) = open(&dir, vast());
     assert_eq!(alive[1..=taken.len()], taken, "all that was answered");
     assert!(alive.len() <= taken.len() + 2);
@@ -164,7 +164,7 @@ async fn more_than_the_disk_share_is_refused_until_everything_alive_is_written_a
             Err(e) => break e,
         }
     };
-    assert!(matches!(&error, AppendError::OverShare { .. }) && error.to_string().contains("a third of its total"));
+    assert!(matches!(&error, AppendError::OverShare { .. }) && error.to_string().contains("a third of its maximum size"));
     let last = journal.durable_now();
     recover(&journal, std::slice::from_ref(&record)).await;
     assert!(journal.durable_now() > last);
@@ -179,10 +179,10 @@ async fn the_queue_is_bounded_and_a_record_too() {
     let (journal, _) = open(dir.path(), settings);
     assert!(matches!(journal.append(&[vec![0; RECORD_BYTES_MAX + 1]]), Err(AppendError::Length { .. })));
     assert!(matches!(journal.append(&[b""]), Err(AppendError::Length { bytes: 0, .. })));
-    let position = journal.append(&[vec![0; RECORD_BYTES_MAX]]).unwrap(); // one alone may be larger than the queue
+    let position = journal.append(&[vec![0; RECORD_BYTES_MAX]]).unwrap(); // a single record may be larger than the queue
     journal.durable(position).await.unwrap();
 
-    let state = journal.0.shared.lock(); // the thread cannot take anything
+    let state = journal.0.shared.lock(); // blocks the writer thread
     let other = journal.clone();
     let filling = tasks::thread("filler", move || {
         let record = vec![0; 1 << 20];
@@ -196,7 +196,7 @@ async fn the_queue_is_bounded_and_a_record_too() {
     });
     drop(state);
     let (_, error) = filling.unwrap().join().unwrap();
-    // The queue, but for a disk that keeps up.
+    // The queue limit is hit first, unless the disk keeps up.
     assert!(matches!(&error, AppendError::Full { .. } | AppendError::OverShare { .. }), "{error}");
     recover(&journal, &[b"alive".to_vec()]).await;
     journal.close().await;
@@ -206,7 +206,7 @@ async fn the_queue_is_bounded_and_a_record_too() {
 async fn a_tidying_that_was_overtaken_by_a_failure_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
-    journal.0.shared.lock().damaged = true; // due
+    journal.0.shared.lock().damaged = true; // makes compaction due
     let tidy = journal.tidy(0).unwrap();
     faults::refuse(dir.path(), 0, 1);
     let position = tidy.append(&[b"piece"]).unwrap();
@@ -236,7 +236,7 @@ async fn who_waits_for_room_leaves_some_of_the_share_to_who_cannot() {
     for _ in 0..taken / 4 {
         journal.append(&[&record]).unwrap();
     }
-    // The bytes of a tidying are taken from its beginning.
+    // A compaction reserves its bytes when it starts.
     let expected = journal.share() * 9 / 10;
     let tidy = journal.tidy(expected).unwrap();
     assert!(!journal.has_room());
@@ -248,7 +248,8 @@ async fn who_waits_for_room_leaves_some_of_the_share_to_who_cannot() {
     assert!(journal.has_room() && journal.trouble().is_none());
 }
 
-/// As the broker uses it: half of the share is alive, everybody who can wait does, and somebody tidies.
+/// Mirrors the broker's usage: live data fills half of the share, writers wait for capacity, and compaction runs
+/// concurrently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn under_back_pressure_no_append_is_ever_refused() {
     let dir = tempfile::tempdir().unwrap();

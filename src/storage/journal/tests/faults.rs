@@ -1,39 +1,37 @@
-//! Disks that refuse when a test says so, and that remember what was synced.
+//! Injects disk failures and tracks how much of each file was synced.
 
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex};
 
-/// What the journal asks of the disk.
+/// A disk operation of the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// A write.
     Write,
-    /// A sync.
     Sync,
 }
 
 #[derive(Default)]
 struct Disk {
-    /// Calls that still succeed, and how many are refused then.
+    /// Per directory, the number of calls that still succeed and the number that then fail.
     refuse: HashMap<PathBuf, (u32, u32)>,
     synced: HashMap<PathBuf, u32>,
 }
 
 static DISK: LazyLock<Mutex<Disk>> = LazyLock::new(Mutex::default);
 
-/// In `dir`, after `good` more calls, `bad` calls are refused.
+/// Makes `bad` calls in `dir` fail after `good` more successful ones.
 pub fn refuse(dir: &Path, good: u32, bad: u32) {
     DISK.lock().unwrap().refuse.insert(dir.to_owned(), (good, bad));
 }
 
-/// Calls that are still to be refused.
+/// Returns the number of injected failures that are still pending.
 pub fn refusals_left(dir: &Path) -> u32 {
     DISK.lock().unwrap().refuse.get(dir).map_or(0, |r| r.1)
 }
 
-/// Bytes of a segment that a sync has covered.
+/// Returns how many bytes of a segment have been synced.
 pub fn synced_len(path: &Path) -> u32 {
     DISK.lock().unwrap().synced.get(path).copied().unwrap_or(0)
 }

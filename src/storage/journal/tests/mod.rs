@@ -1,4 +1,4 @@
-//! The journal as a whole.
+//! Tests the journal end to end.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ fn small() -> Settings {
     Settings { durable: true, segment_bytes_max: 64 << 10, total_bytes_max: (6 * 64) << 10 }
 }
 
-/// Opens it; the records that it held.
+/// Opens the journal and returns it with the recovered records.
 fn open(dir: &Path, settings: Settings) -> (Journal, Vec<Vec<u8>>) {
     let mut records = Vec::new();
     let journal = Journal::open(dir, settings, meter(), |r| records.push(r.to_vec())).unwrap();

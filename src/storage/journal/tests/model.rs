@@ -1,5 +1,5 @@
-//! Against a model: whatever happens in whatever order, what comes back after a crash is the state after some number of
-//! changes, and at least all those whose durability was answered. Nothing is invented, nothing comes twice.
+//! Checks the journal against a reference model. After a crash, the recovered state must match a prefix of the changes
+//! that includes all those confirmed as durable, with no invented or duplicate records.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,14 +14,14 @@ use crate::journal::segment::{self, faults};
 
 const KEYS: u8 = 6;
 
-/// What a change sets its key to; `None`: removed. Numbers are not used twice.
+/// A key and its new value, or `None` for a removal. Values are never reused.
 type Change = (u8, Option<u32>);
 type Alive = BTreeMap<u8, u32>;
 
-/// Of 65,536.
+/// A fraction in units of 1/65,536.
 type Part = u16;
 
-/// As good as all of them.
+/// The largest fraction, treated as the whole.
 const ALL: Part = Part::MAX;
 
 fn part_of(part: Part, whole: usize) -> usize {
@@ -33,13 +33,13 @@ enum Step {
     Append(Vec<(u8, bool)>, usize),
     Durable,
     Written,
-    /// Everything alive is written anew, with changes between the pieces; finished or given up.
+    /// A compaction with changes between its batches, which either finishes or is abandoned.
     Tidy(Vec<(u8, bool)>, bool),
-    /// Closed and opened.
+    /// Closes and reopens the journal.
     Restart,
-    /// kill -9 and a power cut: of what was not synced, this much is left, and maybe a byte of it is wrong.
+    /// A kill -9 and power failure that leaves this fraction of the unsynced data, optionally with one corrupt byte.
     Kill(Part, Option<(Part, u8)>),
-    /// After so many calls the disk refuses so many.
+    /// The number of disk calls that succeed, and the number that then fail.
     Refuse(u32, u32),
 }
 
@@ -67,7 +67,7 @@ fn record(key: u8, value: Option<u32>, size: usize) -> Vec<u8> {
     out
 }
 
-/// `None`: nobody wrote this.
+/// Decodes a change, or returns `None` if the test never wrote these bytes.
 fn read(bytes: &[u8]) -> Option<Change> {
     let (head, _) = bytes.split_at_checked(5)?;
     let value = Some(u32::from_le_bytes(head[1..].try_into().ok()?)).filter(|v| *v > 0);
@@ -90,14 +90,14 @@ struct Run {
     settings: Settings,
     journal: Journal,
     changes: Vec<Change>,
-    /// So many of them were answered.
+    /// Number of changes confirmed as durable.
     answered: usize,
-    /// So many were said to be written.
+    /// Number of changes reported as written.
     written: usize,
-    /// The last append that was taken, and how many changes there were after it.
+    /// Position of the last accepted append, and the number of changes including it.
     last: (Position, usize),
     next: u32,
-    /// The header of a segment in the making was torn: that cannot be told from damage.
+    /// Whether a new segment's header was torn, which is indistinguishable from corruption.
     torn_header: bool,
 }
 
@@ -115,7 +115,7 @@ impl Run {
         }
     }
 
-    /// While nobody tidies a journal that fails, waiting ends with its reason.
+    /// Waits for the last append. On a failed journal, the wait returns the error until a compaction runs.
     async fn wait_durable(&mut self) {
         let (position, changes) = self.last;
         if self.journal.durable(position).await.is_ok() {
@@ -123,9 +123,9 @@ impl Run {
         }
     }
 
-    /// One attempt; `true`: everything alive is durable in new segments.
+    /// Attempts one compaction. Returns `true` if all live records are durable in new segments.
     async fn tidy(&mut self, meanwhile: &[(u8, bool)], finish: bool) -> bool {
-        self.journal.0.shared.lock().damaged = true; // due at any time
+        self.journal.0.shared.lock().damaged = true; // forces a compaction to be due
         let Some(tidy) = self.journal.tidy(0) else { return false };
         for key in 0..KEYS {
             if let Some(value) = fold(&self.changes).get(&key)
@@ -149,7 +149,7 @@ impl Run {
         done
     }
 
-    /// Ends the thread as a crash does, and takes from the disk what was not synced.
+    /// Stops the writer thread as a crash would, and discards unsynced data.
     async fn kill(&mut self, cut: Part, flip: Option<(Part, u8)>) {
         {
             let mut state = self.journal.0.shared.lock();
@@ -173,7 +173,7 @@ impl Run {
         }
     }
 
-    /// `kept`: so many changes must be there.
+    /// Reopens the journal and checks that at least `kept` changes survived.
     async fn reopen(&mut self, kept: usize) -> Result<(), TestCaseError> {
         self.journal.close().await;
         faults::refuse(&self.dir, 0, 0);
@@ -219,7 +219,7 @@ impl Run {
             }
             Step::Kill(cut, flip) => {
                 self.kill(*cut, *flip).await;
-                // Without a power cut the kernel has it.
+                // Without a power failure, written data survives in the page cache.
                 let kept = if (*cut, *flip) == (ALL, None) { self.written } else { 0 };
                 self.reopen(kept.max(self.answered)).await?;
             }
@@ -231,7 +231,7 @@ impl Run {
         Ok(())
     }
 
-    /// With a disk that works again it takes and answers, and all changes come back.
+    /// Checks that the journal accepts appends again once the disk works, and that all changes are recovered.
     async fn ends_well(&mut self) -> Result<(), TestCaseError> {
         faults::refuse(&self.dir, 0, 0);
         let start = Instant::now();
@@ -247,12 +247,12 @@ impl Run {
     }
 }
 
-/// Headers come on top of what is counted before it is appended.
+/// Allowance in bytes for headers, which are not counted before an append.
 const HEADERS: u64 = 64;
 
 fn play(steps: &[Step], settings: Settings) -> Result<(), TestCaseError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let memory = Path::new("/dev/shm"); // the test says what is synced, so the disk need not
+    let memory = Path::new("/dev/shm"); // syncs are simulated, so no real disk is needed
     let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.unwrap();
     runtime.block_on(async {
         let (journal, _) = open(dir.path(), settings.clone());
@@ -283,7 +283,7 @@ proptest! {
         play(&steps, small())?;
     }
 
-    /// Nothing is synced but at a tidying: what was answered is with the kernel.
+    /// Only compaction syncs in this mode, so confirmed records may be in the page cache only.
     #[test]
     fn without_syncs_every_kill_does_too(steps in steps()) {
         let without_power_cuts: Vec<Step> =
@@ -292,7 +292,7 @@ proptest! {
     }
 }
 
-/// `PROPTEST_CASES=20000 cargo test --lib journal` for a night.
+/// Returns the number of test cases. Use `PROPTEST_CASES=20000 cargo test --lib journal` for an overnight run.
 fn cases(default: u32) -> u32 {
     std::env::var("PROPTEST_CASES").ok().and_then(|n| n.parse().ok()).unwrap_or(default)
 }

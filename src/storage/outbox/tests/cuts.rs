@@ -1,9 +1,12 @@
-//! Power cuts on a real file system. An outbox works on an ext4 whose disk writes down every write and every flush
-//! (QEMU's storage daemon, no machine is emulated). Then that disk is made again as a power cut at a random moment could have left it:
-//! with all that was flushed, and of the rest some writes, some in part, some not at all. It is mounted, and the outbox on it must start and
-//! have what was acknowledged before that moment.
+//! Tests power failures on a real file system.
 //!
-//! `TIDEGATE_TEST_CUTS=10000 cargo test --lib power_cut` tries so many moments, `TIDEGATE_TEST_SEED` those of an earlier run.
+//! An outbox runs on an ext4 whose disk logs every write and flush (QEMU's storage daemon; no machine is emulated). The
+//! disk is then rebuilt as a power failure at a random moment could have left it: flushed writes are intact, and the
+//! others are complete, partial or missing. The outbox must open on that disk and contain every event acknowledged
+//! before that moment.
+//!
+//! `TIDEGATE_TEST_CUTS=10000 cargo test --lib power_cut` sets the number of moments, and `TIDEGATE_TEST_SEED` repeats
+//! an earlier run.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -18,18 +21,18 @@ use super::faults::{event, number};
 use super::*;
 use crate::native::faults;
 
-/// Set for the child process only, which works on the disk: its directory, seed, and the sync that it leaves out.
+/// Environment variable that passes the directory, the seed and the sync to skip to the child process.
 const CHILD: &str = "TIDEGATE_TEST_CUTS_FROM";
 const DISK_BYTES: u64 = 64 << 20;
-/// The child goes on until its disk has seen so much.
+/// The child runs until the disk's write log reaches this size.
 const LOG_BYTES: u64 = 24 << 20;
-/// How many moments of one recording are tried.
+/// Number of power failures simulated per recording.
 const CUTS_OF_ONE: u64 = 500;
 
-/// What the child says that it did, each with the length that the disk's log had: after an answer, before a confirmation.
+/// The child's actions, each with the length of the disk's write log after an acknowledgment or before a confirmation.
 #[derive(Default)]
 struct Account {
-    /// Length of the log, sequence, number of the event.
+    /// Write log length, sequence number and event number.
     acknowledged: Vec<(u64, Seq, u64)>,
     confirmed: Vec<(u64, Seq)>,
 }
@@ -51,17 +54,17 @@ impl Account {
     }
 }
 
-/// The outbox of the child, and of those who look at what a cut has left.
+/// Returns the outbox configuration for both the child and the checks after a power failure.
 fn settings(dir: &Path, seed: u64) -> EdgeConfig {
     let (_dir, mut config) = config(&["a"]);
     config.node.data_dir = dir.join("data");
     config.outbox.durability = Durability::Disk;
-    config.outbox.max_bytes = 16 << 20; // stores of 2 MiB
+    config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     config.outbox.compress = seed.is_multiple_of(2);
     config
 }
 
-/// The child: not a test of its own.
+/// Entry point of the child process; not a test itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of the power cuts"]
 async fn child() {
@@ -87,7 +90,7 @@ async fn child() {
                     if let Ok(durable) = &answer {
                         writeln!(account, "{} {} {first} {events}", logged(), durable.first).unwrap();
                     }
-                    // The link is there now and then, and when there is no room any more.
+                    // Confirms events occasionally, and whenever the outbox is full.
                     if let Some(reader) = reader.as_ref().filter(|_| answer.is_err() || random.below(8) == 0) {
                         let seq = reader.last_durable().saturating_sub(random.below(300));
                         writeln!(account, "{} {seq}", logged()).unwrap();
@@ -103,7 +106,7 @@ async fn child() {
     }
 }
 
-/// QEMU's storage daemon, which shows `disk` and writes down in `log` what it is asked.
+/// QEMU's storage daemon, which exports `disk` and records all requests in `log`.
 struct Daemon(Child);
 
 impl Daemon {
@@ -139,13 +142,13 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // In order, so that its file system ends with it.
+        // Stops the daemon cleanly so that it unmounts its file system.
         let _ = Command::new("kill").arg(self.0.id().to_string()).status();
         let _ = self.0.wait();
     }
 }
 
-/// A disk with everything that was done to it.
+/// A disk and the log of all writes to it.
 struct Recording {
     dir: Mount,
     account: Account,
@@ -155,11 +158,11 @@ struct Recording {
 
 /// One request of the log: dm-log-writes' format, as QEMU's `blklogwrites` writes it.
 struct Entry {
-    /// Where it ends in the log.
+    /// Log offset of the end of this entry.
     end: u64,
-    /// Of its data in the log.
+    /// Log offset of the entry's data.
     at: u64,
-    /// Where it goes on the disk, in bytes.
+    /// Destination offset on the disk, in bytes.
     to: u64,
     len: u64,
     is_flush: bool,
@@ -183,7 +186,7 @@ fn entries(log: &mut File) -> Vec<Entry> {
     out
 }
 
-/// Lets the child work on a new disk. `None` with the reason on standard error where that cannot be.
+/// Runs the child on a new disk. Prints the reason and returns `None` if that is not possible here.
 fn record(seed: u64, without: &str) -> Option<Recording> {
     let dir = Mount::tmpfs(8 * DISK_BYTES)?;
     let path = dir.path();
@@ -193,7 +196,7 @@ fn record(seed: u64, without: &str) -> Option<Recording> {
     run("cp", &["--sparse=always"], &[&path.join("blank"), &path.join("data")]);
     fs::create_dir(path.join("fs")).unwrap();
     let daemon = Daemon::start(path)?;
-    // Half of them without what ext4 does for programs that forget to sync.
+    // Half of the runs disable ext4's safeguards for programs that omit syncs.
     let options = if (seed / 2).is_multiple_of(2) { "loop" } else { "loop,data=writeback,noauto_da_alloc" };
     let file_system = mounted(options, &path.join("disk"), &path.join("fs"))?;
     let run = Command::new(std::env::current_exe().unwrap())
@@ -215,7 +218,7 @@ fn run(program: &str, options: &[&str], paths: &[&Path]) {
 }
 
 impl Recording {
-    /// Cuts the power `cuts` times, each at another moment; what was wrong after one of them.
+    /// Simulates `cuts` power failures at different moments and returns the first problem found.
     async fn cut(&self, cuts: u64) -> Result<(), String> {
         let path = self.dir.path();
         let log = File::open(path.join("log")).unwrap();
@@ -242,7 +245,7 @@ impl Recording {
             let cut = OpenOptions::new().write(true).open(path.join("cut")).unwrap();
             let share = random.below(5);
             for entry in &before[safe..] {
-                // The head of the file system is written in one piece: it has one checksum and no second copy in use.
+                // The superblock is written atomically: it has one checksum and no second copy in use.
                 let (is_whole, is_kept) = (entry.to < 4096 || random.below(4) > 0, random.below(4) < share);
                 write(&cut, entry, &mut |_| if is_whole { is_kept } else { random.below(4) < share });
             }
@@ -253,7 +256,7 @@ impl Recording {
         Ok(())
     }
 
-    /// Starts on what was left when the log was `cut` long.
+    /// Opens and checks the outbox as it was left when the write log had length `cut`.
     async fn judge(&self, cut: u64) -> Result<(), String> {
         let place = self.dir.path().join("fs");
         let _file_system = mounted("loop", &self.dir.path().join("cut"), &place).ok_or("it cannot be mounted")?;
@@ -266,7 +269,7 @@ impl Recording {
         let confirmed = self.account.confirmed.iter().filter(|(at, _)| *at <= cut).map(|(_, seq)| *seq).max();
         let acknowledged = || self.account.acknowledged.iter().filter(|(at, ..)| *at <= cut);
         let missing = acknowledged().filter(|(_, seq, n)| *seq >= from && stored.get(seq) != Some(n)).count();
-        // It may have been full: what was read makes room.
+        // The outbox may be full, so confirm what was read to free space.
         reader.confirm(reader.last_durable());
         let next = outbox.writer("a").unwrap().append(vec![event(1)]).await.map_err(|e| e.to_string())?.first;
         let lost = outbox.status().remove(0).lost;
@@ -300,8 +303,8 @@ async fn a_power_cut_at_any_moment_costs_nothing_that_was_acknowledged() {
     }
 }
 
-/// That the cuts find what is wrong: each of these syncs is left out once. Those of directories are not missed here, for ext4
-/// commits a file's name with what is synced of it.
+/// Verifies that the simulation detects bugs by skipping each of these syncs once. Missing directory syncs go
+/// undetected, because ext4 commits a file's name when the file is synced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sync_that_is_left_out_is_found_by_power_cuts() {
     for without in ["events", "notes"] {

@@ -1,4 +1,4 @@
-//! Stores that were damaged while the gateway was off.
+//! Tests segments that were damaged while the gateway was off.
 
 use std::fs::OpenOptions;
 use std::ops::ControlFlow;
@@ -16,7 +16,7 @@ fn data(i: u64) -> Bytes {
     format!("{i}:{}", "x".repeat(usize::try_from(i * 31 % 900).unwrap_or(0))).into()
 }
 
-/// An outbox with [`EVENTS`] events in one store, stopped; `clean`: with everything a clean stop leaves.
+/// Creates a stopped outbox with [`EVENTS`] events in one segment. `clean` selects a clean shutdown.
 async fn stopped(clean: bool) -> (tempfile::TempDir, EdgeConfig) {
     stopped_with(clean, config(&["a"])).await
 }
@@ -34,7 +34,7 @@ async fn stopped_with(clean: bool, (dir, config): (tempfile::TempDir, EdgeConfig
     (dir, config)
 }
 
-/// The same after some of the events were given up.
+/// Discards some events of a stopped outbox so that its loss log has entries.
 async fn with_ledger((dir, config): (tempfile::TempDir, EdgeConfig)) -> (tempfile::TempDir, EdgeConfig) {
     let outbox = open(&config);
     let reader = outbox.reader("a").unwrap();
@@ -45,8 +45,8 @@ async fn with_ledger((dir, config): (tempfile::TempDir, EdgeConfig)) -> (tempfil
     (dir, config)
 }
 
-/// Opens, reads all, appends one, and checks that what is there is what was written, that the rest is in the
-/// ledger, and that no sequence is used again. Returns how many events were lost.
+/// Checks that the remaining events are intact, the others are in the loss log, and no sequence number is reused.
+/// Returns the number of lost events.
 async fn check(config: &EdgeConfig, what: &str) -> u64 {
     let outbox = open(config);
     let first = outbox.writer("a").unwrap().append(vec![ours("next")]).await.unwrap().first;
@@ -73,7 +73,7 @@ async fn check(config: &EdgeConfig, what: &str) -> u64 {
 async fn any_flipped_byte_costs_at_most_the_block_it_hits() {
     let mut hit = 0;
     for step in 0..32_u64 {
-        // As it comes, compressed, encrypted, both; stopped in order or not.
+        // Covers plain, compressed, encrypted and both, each with a clean and an unclean shutdown.
         let made = if step % 8 < 2 { config(&["a"]) } else { sealed(step / 2 % 2 == 1, step % 8 > 3) };
         let (_dir, config) = stopped_with(step % 2 == 0, made).await;
         let path = stores(&config, "a")[0].join("db");
@@ -106,8 +106,8 @@ fn files_below(dir: &Path, out: &mut Vec<PathBuf>) {
     }
 }
 
-/// Any file, not only those with events: a byte is flipped, the rest is gone, or 512 bytes are zeroes.
-/// `TIDEGATE_TEST_DAMAGE=20000` tries so many places, `TIDEGATE_TEST_SEED` those of an earlier run.
+/// Damages any file, including metadata, by flipping a byte, truncating it or zeroing 512 bytes.
+/// `TIDEGATE_TEST_DAMAGE=20000` sets the number of cases, and `TIDEGATE_TEST_SEED` repeats an earlier run.
 #[tokio::test]
 async fn whatever_is_damaged_it_starts_and_has_the_rest() {
     let cases = setting("TIDEGATE_TEST_DAMAGE").unwrap_or(100);
@@ -193,7 +193,8 @@ async fn a_cut_a_zeroed_and_a_missing_store_are_survived_and_their_numbers_never
     }
 }
 
-/// After a power cut the mark may be old, so it cannot tell what a damaged store held: the reserve does.
+/// After a power failure the checkpoint may be stale, so only the reserved sequence range bounds what a damaged segment
+/// held.
 #[tokio::test]
 async fn without_a_mark_the_reserve_keeps_numbers_from_being_used_again() {
     for damage in ["cut", "missing", "emptied"] {
@@ -222,12 +223,12 @@ async fn a_store_that_is_damaged_while_it_is_read_is_passed_over_and_entered() {
     assert_eq!(reader.read(200, 100).await.unwrap()[0].seq, EVENTS + 1, "the index is made again");
     let (ledger, _) = notes::read_ledger(&config.node.data_dir.join("outbox/a"), EVENTS);
     assert_eq!(ledger.losses()[0].gap(), (200, EVENTS));
-    // What was read before stays unconfirmed; the hole is passed when it is reached.
+    // Earlier events stay unconfirmed, and the cursor skips the gap when it gets there.
     reader.confirm(199);
     assert_eq!(reader.first_unconfirmed(), EVENTS + 1);
 }
 
-/// Whoever carries the events away gets all but those of a page that the disk cannot read, and is told which these are.
+/// An offline export gets every event except those on an unreadable page, and reports which ones are missing.
 #[tokio::test]
 async fn what_lies_around_an_unreadable_page_is_read_and_the_rest_is_named() {
     for clean in [true, false] {
@@ -251,8 +252,8 @@ async fn what_lies_around_an_unreadable_page_is_read_and_the_rest_is_named() {
     }
 }
 
-/// Why stores are read without sled: it takes the first message that it cannot read for the end of its log and
-/// overwrites what follows.
+/// Shows why segments are read without sled: sled treats the first unreadable message as the end of its log and
+/// overwrites the rest.
 #[tokio::test]
 async fn sled_itself_would_destroy_what_follows_a_flipped_byte() {
     let (_dir, config) = stopped(true).await;
@@ -272,7 +273,7 @@ async fn sled_itself_would_destroy_what_follows_a_flipped_byte() {
 async fn what_is_needed_no_more_and_cannot_be_removed_keeps_no_gateway_from_starting() {
     let (_dir, config) = stopped(true).await;
     let lane = config.node.data_dir.join("outbox/a");
-    // Stand for directories that the disk has spoiled: a file cannot be removed as a directory.
+    // Plain files simulate corrupted directories, because removing them as directories fails.
     let left = ["gone-00000000000000000001", "next", "thinned-", "damaged-00000000000000000001"];
     left.iter().for_each(|name| fs::write(lane.join(name), "").unwrap());
     assert_eq!(check(&config, "with leftovers").await, 0);
@@ -282,11 +283,12 @@ async fn what_is_needed_no_more_and_cannot_be_removed_keeps_no_gateway_from_star
 async fn a_store_that_cannot_be_opened_for_now_is_no_damage() {
     let (_dir, config) = stopped(false).await;
     let db = stores(&config, "a")[0].join("db");
-    // Stands for "no permission" and "too many open files", which a test's user may not have: a link to itself.
+    // A symlink loop simulates "permission denied" and "too many open files", which the test's user may be unable to
+    // trigger.
     fs::rename(&db, db.with_extension("away")).unwrap();
     std::os::unix::fs::symlink(&db, &db).unwrap();
     let error = Outbox::open(&config, &Clock::system(), &Metrics::default()).err().unwrap();
-    assert!(error.0.contains("cannot read") && error.0.contains("the store"), "{error}");
+    assert!(error.0.contains("cannot read") && error.0.contains("the segment"), "{error}");
     fs::rename(db.with_extension("away"), &db).unwrap();
     assert_eq!(check(&config, "opened again").await, 0);
 }

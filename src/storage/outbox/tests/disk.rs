@@ -1,4 +1,4 @@
-//! Disks that are full or refuse.
+//! Tests full and failing disks.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -8,14 +8,14 @@ use std::sync::atomic::Ordering;
 use super::*;
 use crate::native::faults::REFUSED_INODE;
 
-/// A file system of its own, unmounted at the end.
+/// A dedicated file system that is unmounted on drop.
 pub(super) struct Mount {
-    mounted: Mounted, // first, for it is dropped first
+    mounted: Mounted, // declared first so that it is dropped first
     _dir: tempfile::TempDir,
 }
 
 impl Mount {
-    /// `None` with the reason on standard error where this user may not mount.
+    /// Mounts a tmpfs. Prints the reason and returns `None` if this user may not mount.
     pub(super) fn tmpfs(bytes: u64) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mounted = mount(&["-t", "tmpfs", "-o", &format!("size={bytes}"), "tidegate-test"], dir.path())?;
@@ -27,7 +27,7 @@ impl Mount {
     }
 }
 
-/// The file system of `image` at `place`. `None` as with [`Mount::tmpfs`].
+/// Mounts the ext4 `image` at `place`. Returns `None` if this user may not mount.
 pub(super) fn mounted(options: &str, image: &Path, place: &Path) -> Option<Mounted> {
     mount(&["-t", "ext4", "-o", options, image.to_str()?], place)
 }
@@ -52,7 +52,7 @@ pub(super) struct Mounted(PathBuf);
 impl Drop for Mounted {
     fn drop(&mut self) {
         let start = Instant::now();
-        // Busy as long as a thread of the outbox ends.
+        // The file system stays busy until the outbox's threads have exited.
         while !Command::new("umount").arg(&self.0).stderr(Stdio::null()).status().is_ok_and(|s| s.success()) {
             if start.elapsed() > Duration::from_secs(10) {
                 return eprintln!("{} stays mounted", self.0.display());
@@ -62,7 +62,7 @@ impl Drop for Mounted {
     }
 }
 
-/// A file system of its own, and the configuration of an outbox in it. `None` as with [`Mount::tmpfs`].
+/// Returns a small tmpfs and an outbox configuration on it, or `None` if this user may not mount.
 fn small_disk(bytes: u64) -> Option<(Mount, EdgeConfig)> {
     let mount = Mount::tmpfs(bytes)?;
     let (_, mut config) = config(&["a"]);
@@ -103,7 +103,7 @@ async fn a_nearly_full_disk_refuses_before_it_is_full_and_drains() {
     let outbox = open(&config);
     let (writer, mut reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());
     let (last, error) = append_until_refused(&writer).await;
-    assert!(matches!(&error, AppendError::Full { reason, .. } if reason.contains("kept free")), "{error}");
+    assert!(matches!(&error, AppendError::Full { reason, .. } if reason.contains("must stay free")), "{error}");
     assert!(last > 10_000 && files::free_bytes(mount.path()).unwrap() > 2 << 20);
     assert_eq!(read_all(&mut reader, 1).await.len() as u64, last);
     reader.confirm(last);
@@ -139,7 +139,7 @@ async fn a_disk_that_others_filled_loses_nothing_and_the_lane_comes_back_by_itse
     assert!(read.iter().map(|r| r.0).eq(1..=durable.last), "after a restart");
 }
 
-/// `TIDEGATE_TEST_FULL_ROUNDS=100` does it so often.
+/// `TIDEGATE_TEST_FULL_ROUNDS=100` sets the number of rounds.
 #[tokio::test]
 async fn a_small_disk_is_filled_and_drained_again_and_again_and_nothing_is_lost() {
     let Some(mount) = Mount::tmpfs(64 << 20) else { return };
@@ -154,7 +154,7 @@ async fn a_small_disk_is_filled_and_drained_again_and_again_and_nothing_is_lost(
     config.outbox.max_bytes = 1 << 30;
     let (mut outbox, mut delivered) = (open(&config), 0);
     for round in 0..setting("TIDEGATE_TEST_FULL_ROUNDS").unwrap_or(6) {
-        // With and without the room that is kept free: then the disk itself says no.
+        // Odd rounds disable the free-space watermark, so the disk itself rejects writes.
         if round % 2 == 1 {
             outbox.0.ground.budget.forget_watermark();
         }
@@ -207,11 +207,11 @@ async fn a_start_on_a_full_disk_delivers_what_it_holds() {
 #[tokio::test]
 async fn old_events_stay_where_giving_them_up_makes_no_room() {
     let Some((mount, mut config)) = small_disk(14 << 20) else { return };
-    config.outbox.max_bytes = 16 << 20; // stores of 2 MiB
+    config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
     let (last, error) = append_until_refused(&writer).await;
-    assert!(matches!(&error, AppendError::Full { reason, .. } if reason.contains("kept free")), "{error}");
+    assert!(matches!(&error, AppendError::Full { reason, .. } if reason.contains("must stay free")), "{error}");
     let snapshot = mount.path().join("snapshot");
     fs::create_dir(&snapshot).unwrap();
     for store in stores(&config, "a") {
@@ -229,11 +229,11 @@ async fn old_events_stay_where_giving_them_up_makes_no_room() {
     assert!(writer.append(large()).await.is_ok(), "what was given up is free at last");
 }
 
-/// Another program has written as much as was given up, once. So it looks where a hard link keeps one store's space.
+/// Another program once writes as much as was evicted. A hard link that keeps one segment's space has the same effect.
 #[tokio::test]
 async fn a_lane_that_gave_up_old_events_in_vain_once_takes_new_ones_a_moment_later() {
     let Some((mount, mut config)) = small_disk(14 << 20) else { return };
-    config.outbox.max_bytes = 16 << 20; // stores of 2 MiB
+    config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
     append_until_refused(&writer).await;
@@ -244,7 +244,8 @@ async fn a_lane_that_gave_up_old_events_in_vain_once_takes_new_ones_a_moment_lat
     append_until_taken(&writer, Duration::from_secs(20), || (0..500).map(|_| ours(vec![7; 1000])).collect()).await;
 }
 
-/// A file of this name stands for a read-only file system: a directory cannot be renamed to it, so that the store cannot be removed.
+/// Returns the path at which a file blocks the segment's removal, as a read-only file system would: a directory cannot
+/// be renamed over a file.
 fn in_the_way(store: PathBuf) -> PathBuf {
     let name = store.file_name().unwrap().to_string_lossy().into_owned();
     store.with_file_name(format!("{}{name}", segment::GONE))
@@ -301,7 +302,7 @@ async fn a_refused_sync_is_never_acknowledged_and_its_store_never_written_again(
     assert_eq!(fs::metadata(&db).unwrap().len(), len);
     let live = read_all(&mut reader, 1).await;
     drop((outbox, reader, writer));
-    fs::remove_file(store.join("seal")).unwrap(); // as if killed: now the block that was refused is in its file
+    fs::remove_file(store.join("seal")).unwrap(); // as after a kill: the rejected block is now in the segment file
     let outbox = open(&config);
     let again = read_all(&mut outbox.reader("a").unwrap(), 1).await;
     assert_eq!(live, again);

@@ -1,15 +1,15 @@
-//! File calls that fail, one after the other: the n-th write, sync, new name or new file of everything that the outbox does, for
-//! n = 1, 2, … until a run needs fewer.
+//! Fails the outbox's nth file operation (write, sync, rename or create), for n = 1, 2, … until a run needs fewer than
+//! n.
 
 use std::process::Command;
 
 use super::*;
 use crate::native::faults;
 
-/// Set for the child process only, whose file calls fail: the first n, and by how much it grows.
+/// Environment variable that passes the first n and its increment to the child process.
 const CHILD: &str = "TIDEGATE_TEST_FAULTS_FROM";
 
-/// In CI every so manieth call fails, at another place in each run; `TIDEGATE_TEST_FAULTS=1` tries them all.
+/// CI fails only every 12th call, at a different offset in each run. `TIDEGATE_TEST_FAULTS=1` tries every call.
 const STEP: u64 = 12;
 
 pub(super) fn event(n: u64) -> Event {
@@ -22,10 +22,10 @@ pub(super) fn number(data: &[u8]) -> u64 {
     std::str::from_utf8(data).unwrap().split(' ').next().unwrap().parse().unwrap()
 }
 
-/// What a gateway does within a short life; what was acknowledged, as sequence and number.
+/// Runs a short gateway workload and returns the sequence and event number of each acknowledged event.
 async fn live(config: &EdgeConfig) -> Vec<(Seq, u64)> {
     let mut acknowledged = Vec::new();
-    // What is refused here was refused before anybody was answered.
+    // If opening fails, nothing has been acknowledged yet.
     let Ok(outbox) = Outbox::open(config, &Clock::system(), &Metrics::default()) else { return acknowledged };
     let (writer, reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());
     for n in (1..=90).step_by(3) {
@@ -36,7 +36,7 @@ async fn live(config: &EdgeConfig) -> Vec<(Seq, u64)> {
             reader.confirm(10);
         }
     }
-    // The broker refuses only what it was sent.
+    // The broker can reject only events that were sent to it.
     let refused = acknowledged.iter().position(|(seq, _)| *seq == 25);
     if let Some(refused) = refused
         && reader.give_up(25, Reason::DeadLetter).is_ok()
@@ -47,7 +47,7 @@ async fn live(config: &EdgeConfig) -> Vec<(Seq, u64)> {
     acknowledged
 }
 
-/// The child: not a test of its own.
+/// Entry point of the child process; not a test itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of whichever_file_call_fails"]
 async fn child() {

@@ -1,5 +1,5 @@
-//! What happens to old events when the budget is used up: none is lost without an entry in the ledger, and none has one that
-//! is there or was delivered.
+//! Tests eviction when the disk budget is used up. Every lost event is in the loss log, and no stored or delivered
+//! event is.
 
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -16,7 +16,7 @@ use tidegate_config::edge::Lane as Lanes;
 
 const DEVICES: u64 = 7;
 
-/// Event `n`, which should become sequence `n`; of some length.
+/// Returns an event of varying length that should get sequence number `n`.
 fn event(n: u64) -> Event {
     let mut data = format!("{n} ").into_bytes();
     data.resize(500 + usize::try_from(n * 7919 % 1000).unwrap(), b'x');
@@ -42,7 +42,7 @@ async fn fill(writer: &Writer, from: u64, events: u64) -> u64 {
     from + events
 }
 
-/// Sequences that can be read, which must be what was appended.
+/// Returns the readable sequence numbers and checks that their events are intact.
 async fn present(outbox: &Outbox) -> BTreeSet<Seq> {
     let mut reader = outbox.reader("a").unwrap();
     let from = reader.first_unconfirmed();
@@ -104,7 +104,7 @@ async fn thinning_costs_detail_before_it_costs_days_and_every_device_alike() {
     assert_eq!((&stopped.lost, stopped.backlog_events), (&lost, there.len() as u64), "looked at from outside");
 }
 
-/// What a thinned store lacks on purpose is no damage.
+/// Events removed by thinning do not count as damage.
 #[tokio::test]
 async fn a_damaged_seal_of_a_thinned_store_changes_nothing() {
     let (_dir, config) = small(OnFull::Thin);
@@ -121,7 +121,7 @@ async fn a_damaged_seal_of_a_thinned_store_changes_nothing() {
     assert_eq!(present(&outbox).await, there);
 }
 
-/// Rot in stores that nobody has read yet, and then there is no more room for them.
+/// Unread segments are corrupted and then evicted.
 #[tokio::test]
 async fn what_was_damaged_before_it_had_to_go_is_in_the_ledger_as_well() {
     for on_full in [OnFull::Thin, OnFull::DropOldest] {
@@ -168,7 +168,7 @@ async fn lanes_that_matter_less_give_way_and_a_lane_that_refuses_loses_nothing()
     assert_eq!((lost(0), outbox.status()[0].backlog_events), (0, taken));
 }
 
-/// It is small and would fit. But its sender comes again with the one before, and the topic would have them in another order.
+/// The second append would fit, but the sender retries the first one, which would reorder the events on the topic.
 #[tokio::test]
 async fn what_is_behind_a_refused_append_of_its_sender_is_refused_as_well() {
     let (_dir, config) = small(OnFull::Refuse);
@@ -193,12 +193,12 @@ async fn what_is_behind_a_refused_append_of_its_sender_is_refused_as_well() {
     assert_eq!(stored, ["0", "x"]);
 }
 
-/// Events of one sender, whose device has the same name.
+/// Returns events from one sender whose device has the sender's name.
 fn of_device(device: &str, events: u64) -> Vec<Event> {
     (0..events).map(|n| Event { subject: Some(device.into()), ..ours(format!("{n} ").repeat(200)) }).collect()
 }
 
-/// Appends until the disk has no more room for this sender.
+/// Appends until the outbox rejects this sender for lack of space.
 async fn flood(writer: &Writer, device: &str) -> AppendError {
     for _ in 0..1000 {
         if let Err(e) = writer.append(of_device(device, 50)).await {
@@ -235,7 +235,7 @@ async fn whoever_sends_without_end_leaves_room_for_others() {
     assert!(loud.append(of_device("loud", 50)).await.is_ok(), "what it held is delivered");
 }
 
-/// The lane's own limit is a disk that its senders share.
+/// Senders get a fair share of a lane's limit, as they do of the disk.
 #[tokio::test]
 async fn a_limit_of_the_lane_is_shared_like_the_disk() {
     let (_dir, mut config) = config(&["a"]);
@@ -248,7 +248,7 @@ async fn a_limit_of_the_lane_is_shared_like_the_disk() {
     assert!(quiet.append(of_device("quiet", 100)).await.is_ok());
 }
 
-/// A lane that takes every event by evicting old ones fills the disk as well.
+/// A lane that accepts every event by evicting old ones also fills the disk.
 #[tokio::test]
 async fn a_sender_in_a_lane_that_evicts_leaves_room_for_a_lane_that_refuses() {
     let (_dir, mut config) = config(&["alarms", "bulk"]);
@@ -297,7 +297,7 @@ async fn old_events_of_a_device_that_sends_little_stay_and_those_of_a_loud_one_g
     }
 }
 
-/// A file takes its space as long as somebody has it open.
+/// A deleted file occupies space until its last descriptor is closed.
 #[tokio::test]
 async fn nothing_is_held_open_of_what_was_given_up() {
     let (_dir, mut config) = config(&["a"]);
@@ -308,7 +308,7 @@ async fn nothing_is_held_open_of_what_was_given_up() {
     let mut next = fill(&writer, 1, 10_000).await;
     let read = reader.read(reader.first_unconfirmed(), 1000).await.unwrap();
     reader.confirm(read.last().unwrap().seq);
-    // The link is down: also what was begun may go.
+    // The link is down, so the partly read segment may be evicted too.
     reader.rest();
     let place = config.node.data_dir.display().to_string();
     let held = || {
@@ -320,7 +320,7 @@ async fn nothing_is_held_open_of_what_was_given_up() {
     while lost(&outbox) == before {
         next = fill(&writer, next, 1000).await;
     }
-    // Databases of full stores are closed a moment later.
+    // The databases of full segments are closed shortly afterward.
     let start = Instant::now();
     while let Some(path) = held() {
         assert!(start.elapsed() < Duration::from_secs(10), "{path}");
@@ -328,7 +328,8 @@ async fn nothing_is_held_open_of_what_was_given_up() {
     }
 }
 
-/// Sampled every 10 ms on a file system of its own, which counts each page: `TIDEGATE_TEST_OVERLOAD_S=600` does it for so long.
+/// Samples usage every 10 ms on a dedicated file system that counts every page. `TIDEGATE_TEST_OVERLOAD_S=600` sets the
+/// duration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_smallest_budget_is_never_exceeded_under_more_than_it_can_take() {
     const BUDGET: u64 = 16 << 20;
@@ -344,7 +345,7 @@ async fn the_smallest_budget_is_never_exceeded_under_more_than_it_can_take() {
     let (empty, start) = (free(), Instant::now());
     let outbox = open(&config);
     let until = Duration::from_secs(setting("TIDEGATE_TEST_OVERLOAD_S").unwrap_or(5));
-    // A busy machine takes longer for as many events.
+    // A busy machine needs more time to reach `EVENTS`.
     let total = || outbox.status().iter().map(|lane| lane.last).sum::<u64>();
     let goes_on = || start.elapsed() < until || (total() <= EVENTS && start.elapsed() < 12 * until);
     let lanes = ["refuse", "drop", "thin"].map(|name| {
@@ -358,7 +359,7 @@ async fn the_smallest_budget_is_never_exceeded_under_more_than_it_can_take() {
                 }
                 let from = reader.first_unconfirmed();
                 if refused % 50 == 49 && from <= reader.last_durable() {
-                    // The link is there for a moment.
+                    // The link is briefly up.
                     let read = reader.read(from, 500_000).await.unwrap();
                     reader.confirm(read.last().unwrap().seq);
                     refused += 1;
@@ -383,7 +384,7 @@ async fn the_smallest_budget_is_never_exceeded_under_more_than_it_can_take() {
     outbox.close().await;
 }
 
-/// What `dir` and all in it take on a file system that gives each file and each directory whole pages, as ext4 does.
+/// Returns the recursive size of `dir` with each file and directory rounded up to whole pages, as on ext4.
 fn pages(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let of = |entry: fs::DirEntry| match entry.metadata() {
@@ -405,7 +406,7 @@ async fn directories_and_small_files_are_within_the_budget_too() {
         let mut most = 0;
         for round in 0..300 {
             let writer = outbox.writer(names[round % names.len()]).unwrap();
-            // Small ones at last: they fill what is left.
+            // Small batches at the end fill the remaining space.
             let events = if round < 200 { 100 } else { 1 };
             let _ = writer.append((0..events).map(|_| ours(vec![7; 1000])).collect()).await;
             most = most.max(pages(&config.node.data_dir.join(DIR)));
@@ -447,7 +448,7 @@ async fn an_event_that_was_given_up_is_passed_over_and_counted_once() {
     assert_eq!(outbox.status()[0].lost, [(Reason::DeadLetter, 3)]);
 }
 
-/// Random appends, deliveries, links that come and go, restarts: acknowledged = delivered + lost + there.
+/// Under random appends, deliveries, outages and restarts, acknowledged = delivered + lost + stored.
 #[tokio::test]
 async fn every_event_is_there_or_delivered_or_in_the_ledger() {
     let seed = u64::from_str_radix(&tidegate_common::sys::random::hex16(), 16).unwrap();
@@ -462,7 +463,7 @@ async fn every_event_is_there_or_delivered_or_in_the_ledger() {
                 outbox = open_again(outbox, &config).await;
             }
             1..4 => {
-                // A life of the link: some events arrive, and of those on their way some are not confirmed.
+                // One uplink session: some events are delivered, and some in flight stay unconfirmed.
                 let mut reader = outbox.reader("a").unwrap();
                 let (mut from, lives) = (reader.first_unconfirmed(), dice.roll(6));
                 for _ in 0..lives {
@@ -493,7 +494,7 @@ async fn every_event_is_there_or_delivered_or_in_the_ledger() {
     assert!(lost(&outbox) > 0 && !delivered.is_empty(), "seed {seed}: the test did something");
 }
 
-/// Set for the child process only: where its data lies, and its policy.
+/// Environment variable that passes the data directory and the eviction policy to the child process.
 const CHILD_DIR: &str = "TIDEGATE_TEST_FULL_DIR";
 
 fn child_config(dir: &Path, on_full: OnFull) -> EdgeConfig {
@@ -502,7 +503,7 @@ fn child_config(dir: &Path, on_full: OnFull) -> EdgeConfig {
     config
 }
 
-/// The child: not a test of its own. Appends for ever and says how far it is, until it is killed.
+/// Entry point of the child process; not a test itself. Appends and prints its progress until it is killed.
 #[tokio::test]
 #[ignore = "the child process of kill_9_finds_every_event_in_its_store_or_in_the_ledger"]
 async fn child() {

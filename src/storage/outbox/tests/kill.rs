@@ -1,4 +1,5 @@
-//! kill -9 of a process that appends, at random moments; `TIDEGATE_TEST_KILL_ROUNDS=1000 cargo test --lib kill_9` does it so often.
+//! Kills an appending process with SIGKILL at random moments. `TIDEGATE_TEST_KILL_ROUNDS=1000 cargo test --lib kill_9`
+//! sets the number of rounds.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -9,14 +10,14 @@ use std::time::Duration;
 use super::*;
 use crate::native::faults;
 
-/// Set for the child process only: where its data lies.
+/// Environment variable that passes the data directory to the child process.
 pub(super) const CHILD_DIR: &str = "TIDEGATE_TEST_KILL_DIR";
-/// The syncs that it leaves out, if any.
+/// Environment variable that names the syncs for the child process to skip.
 pub(super) const CHILD_WITHOUT: &str = "TIDEGATE_TEST_KILL_WITHOUT";
 const ROUNDS: u64 = 40;
 const WRITERS: u64 = 8;
 
-/// A repeatable sequence of random-looking numbers.
+/// A seeded pseudorandom number generator.
 pub struct Dice(pub u64);
 
 impl Dice {
@@ -30,12 +31,12 @@ fn child_config(dir: &Path) -> EdgeConfig {
     let mut config = EdgeConfig::default();
     config.node.data_dir = dir.to_owned();
     config.lanes[0].name = "a".to_owned();
-    // Small stores, so that kills meet the change from one to the next; in memory no limit is near.
+    // Small segments make kills hit segment rollovers. No memory limit is approached.
     config.outbox.max_bytes = 1 << 30;
     config
 }
 
-/// What event `index` of batch `count` of `writer` says; a few are too large for one value.
+/// Returns the payload of event `index` in batch `count` of `writer`. A few are too large for a single value.
 fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
     let mut dice = Dice(round ^ (writer << 40) ^ (count << 8) ^ index);
     dice.roll(2);
@@ -45,7 +46,7 @@ fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
     text.into()
 }
 
-/// The child: not a test of its own. Appends for ever and says so on standard output, until it is killed.
+/// Entry point of the child process; not a test itself. Appends and reports to standard output until it is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of kill_9_loses_nothing"]
 async fn child() {
@@ -58,7 +59,7 @@ async fn child() {
     let outbox = open(&child_config(Path::new(dir)));
     let say = |line: String| {
         std::io::stdout().lock().write_all(line.as_bytes()).unwrap();
-        // A serial line has a buffer, which a power cut would empty.
+        // Drains the serial line's buffer, which a power failure would lose.
         let _ = rustix::termios::tcdrain(std::io::stdout());
     };
     let tasks = tasks::Tasks::new();
@@ -88,7 +89,7 @@ async fn child() {
     }
 }
 
-/// Runs the child for about `life`, kills it, and returns what it said.
+/// Runs the child for about `life`, kills it and returns its output.
 fn run_child(dir: &Path, round: u64, life: Duration) -> Vec<String> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "outbox::tests::kill::child", "--ignored", "--nocapture", "--test-threads=1"])
@@ -105,13 +106,13 @@ fn run_child(dir: &Path, round: u64, life: Duration) -> Vec<String> {
     lines.join().unwrap()
 }
 
-/// What the children said they were answered, which is what must be found.
+/// The acknowledgments that the child processes reported. All of these events must survive.
 #[derive(Default)]
 pub(super) struct Account {
     acknowledged: BTreeMap<Seq, Bytes>,
     confirmed: Seq,
     heard: u64,
-    /// Names the run in what is wrong with it.
+    /// Identifies the run in failure messages.
     seed: u64,
 }
 
@@ -120,7 +121,7 @@ impl Account {
         Self { seed, ..Self::default() }
     }
 
-    /// Takes down what the child of `round` said.
+    /// Records the output of the child process of `round`.
     pub(super) fn hear<'l>(&mut self, round: u64, lines: impl Iterator<Item = &'l str>) {
         let seed = self.seed;
         for line in lines.filter(|l| l.starts_with("A ") || l.starts_with("C ")) {
@@ -143,7 +144,7 @@ impl Account {
         }
     }
 
-    /// Opens the outbox that the children have left in `dir`: everything must be there, in its place, and nothing reported lost.
+    /// Checks that the outbox in `dir` has every acknowledged event at its sequence number and reports no losses.
     pub(super) async fn judge(&mut self, dir: &Path) -> Result<(), String> {
         let (confirmed, last) = (self.confirmed, self.acknowledged.keys().next_back().copied().unwrap_or(0));
         let outbox = open(&child_config(dir));
@@ -169,12 +170,12 @@ impl Account {
         Err(format!("seed {}: {wrong}", self.seed))
     }
 
-    /// How many events were acknowledged in all.
+    /// Returns the total number of acknowledged events.
     pub(super) fn heard(&self) -> u64 {
         self.heard
     }
 
-    /// The children did something.
+    /// Returns whether the child processes made enough progress for a meaningful test.
     pub(super) fn is_filled(&self) -> bool {
         self.confirmed > 0 && self.acknowledged.len() > 100
     }
@@ -189,7 +190,7 @@ async fn kill_9_loses_nothing_and_leaves_no_gap() {
     for round in 0..rounds {
         let life = Duration::from_millis(60 + dice.roll(350));
         account.hear(round, run_child(dir.path(), round, life).iter().map(String::as_str));
-        // Now and then the child itself meets what the kill left.
+        // In some rounds the next child has to recover from the kill itself.
         if round % 3 == 2 || round + 1 == rounds {
             account.judge(dir.path()).await.unwrap();
         }

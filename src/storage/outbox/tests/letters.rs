@@ -1,4 +1,4 @@
-//! Events that are set aside leave their lane, for good or until they are appended again.
+//! Tests that dead letters leave their lane, either permanently or until they are retried.
 
 use super::*;
 use tidegate_config::edge::Standby;
@@ -21,7 +21,7 @@ async fn what_is_set_aside_is_read_no_more_wherever_the_process_ends() {
         (stored(&mut reader, 2).await, stored(&mut reader, 4).await, stored(&mut reader, 6).await);
     reader.aside().put(second, "too large".to_owned()).await.unwrap();
     reader.aside().put(last, "too large".to_owned()).await.unwrap();
-    // The process ends after this letter was written, and before the ledger has it.
+    // The process stops after writing this dead letter and before updating the loss log.
     outbox.0.ground.dead.put("a", &fourth, "too large", 0).unwrap();
     assert_eq!(sequences(&read_all(&mut reader, 1).await), [1, 3, 4, 5]);
     drop((outbox, reader));
@@ -47,7 +47,7 @@ async fn what_is_set_aside_is_read_no_more_wherever_the_process_ends() {
 async fn a_marked_letter_is_a_new_event_at_the_end_of_its_lane() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);
-    // Its sender has named it: a repetition would get the first answer and not be stored.
+    // The sender chose the ID, so a plain resend would be deduplicated instead of stored.
     let event = Event { data: "x".into(), ..sample("named") };
     outbox.writer("a").unwrap().append(vec![event, ours("y")]).await.unwrap();
     let mut reader = outbox.reader("a").unwrap();
@@ -62,7 +62,7 @@ async fn a_marked_letter_is_a_new_event_at_the_end_of_its_lane() {
     assert_eq!(read_all(&mut reader, 1).await, [(2, "y".into()), (3, "x".into())]);
     let left = letters.list().unwrap();
     assert_eq!((left.len(), left[0].id(), left[0].mark), (1, "gone/1".to_owned(), dead::Mark::None));
-    // A lane that takes nothing now leaves the mark.
+    // The retry mark stays if the lane currently accepts no events.
     reader.aside().put(stored(&mut reader, 2).await, "too large".to_owned()).await.unwrap();
     let letter = letters.list().unwrap().pop().unwrap();
     let marked = letters.mark(&letter, dead::Mark::Again).unwrap();
@@ -71,7 +71,7 @@ async fn a_marked_letter_is_a_new_event_at_the_end_of_its_lane() {
     assert!(letters.list().unwrap().contains(&marked));
 }
 
-/// For a cluster that comes after one that died.
+/// This is the redelivery to a standby cluster after a failover.
 #[tokio::test]
 async fn what_was_confirmed_is_read_once_more_without_what_was_given_up() {
     let (_dir, config) = config(&["a"]);
@@ -96,7 +96,7 @@ async fn what_was_confirmed_is_read_once_more_without_what_was_given_up() {
     assert_eq!(reader.begin(), 7);
 }
 
-/// A cluster may die with what it confirmed last, and the gateway may be started anew before another one takes over.
+/// A failed cluster may lose its last confirmed events, and the gateway may restart before the failover.
 #[tokio::test]
 async fn what_was_confirmed_last_survives_restarts_if_there_is_a_further_cluster() {
     let (_dir, mut config) = config(&["a"]);
@@ -106,7 +106,7 @@ async fn what_was_confirmed_last_survives_restarts_if_there_is_a_further_cluster
     outbox.reader("a").unwrap().confirm(3);
     outbox.close().await;
     drop(outbox);
-    // Before it ends, the keeper has looked around at least once.
+    // Maintenance runs at least once before the outbox closes.
     open(&config).close().await;
     let outbox = open(&config);
     let mut reader = outbox.reader("a").unwrap();

@@ -1,8 +1,11 @@
-//! Power cuts of a whole machine. The child of the kill -9 rounds works in an emulated one (QEMU) with Debian's kernel
-//! and an ext4 of its own, which is switched off at a random moment: with it goes whatever its kernel had not written yet. What the child
-//! had said on the serial line must be on the disk. What a disk makes of writes that were not flushed is tried by `cuts`.
+//! Tests power failures of a whole machine.
 //!
-//! `TIDEGATE_TEST_MACHINE_CUTS=200 cargo test --lib switched_off` does it so often; one takes some ten seconds on one core.
+//! The child process of the kill -9 test runs in a QEMU machine with Debian's kernel and its own ext4. The machine is
+//! switched off at a random moment, losing whatever its kernel had not written. Every event that the child reported on
+//! the serial line must be on the disk. `cuts` tests how a disk treats unflushed writes.
+//!
+//! `TIDEGATE_TEST_MACHINE_CUTS=200 cargo test --lib switched_off` sets the number of rounds. Each takes about ten
+//! seconds on one core.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -18,7 +21,7 @@ const DISK_BYTES: u64 = 256 << 20;
 /// An emulated processor on a busy machine is slow.
 const BOOT_MAX: Duration = Duration::from_secs(180);
 
-/// What runs first in the machine.
+/// Init script of the virtual machine.
 const INIT: &str = "#!/bin/busybox sh
 /bin/busybox mount -t proc proc /proc
 /bin/busybox mount -t devtmpfs dev /dev
@@ -48,7 +51,7 @@ struct Machine {
 }
 
 impl Machine {
-    /// `None` with the reason on standard error where something is missing.
+    /// Builds the machine's disks. Prints the reason and returns `None` if a prerequisite is missing.
     fn build() -> Option<Self> {
         let kernel = done(&mut Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kernel.sh")))?;
         let dir = tempfile::tempdir().unwrap();
@@ -59,7 +62,7 @@ impl Machine {
         done(Command::new("cp").arg("/bin/busybox").arg(root.join("bin")))?;
         let program = std::env::current_exe().unwrap();
         done(Command::new("strip").arg("-o").arg(root.join("child")).arg(&program))?;
-        // One of Debian's two packages of busybox needs libraries as well; the other one has none, which is an error for ldd.
+        // One of Debian's two busybox packages needs shared libraries. The other is static, which makes ldd fail.
         for program in [Path::new("/bin/busybox"), &program] {
             let libraries = Command::new("ldd").arg(program).output().unwrap();
             let libraries = String::from_utf8_lossy(&libraries.stdout).into_owned();
@@ -82,13 +85,13 @@ impl Machine {
     }
 
     fn start(&self, round: u64, without: &str) -> Option<Running> {
-        // What the last one said is not this one's, even if it is switched off before it has a serial line.
+        // Clears the previous round's output, since the machine may be switched off before it opens its serial line.
         for said in ["console", "said"] {
             File::create(self.dir.path().join(said)).unwrap();
         }
         let path = |name: &str| self.dir.path().join(name).display().to_string();
         let mut qemu = Command::new("qemu-system-x86_64");
-        // What it does not know, the kernel hands on to the first program, as its environment.
+        // The kernel passes unknown parameters to init as environment variables.
         let told = format!("{CHILD_DIR}=/data#{round} {CHILD_WITHOUT}={without}");
         qemu.args(["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", "2", "-m", "768"])
             .args(["-display", "none", "-nodefaults", "-no-reboot", "-kernel", &self.kernel])
@@ -108,7 +111,7 @@ impl Machine {
         }
     }
 
-    /// What the child has said so far, in whole lines.
+    /// Returns the complete lines that the child has printed so far.
     fn said(&self) -> String {
         let mut said = Vec::new();
         if let Ok(mut file) = File::open(self.dir.path().join("said")) {
@@ -119,7 +122,7 @@ impl Machine {
     }
 }
 
-/// A machine that is on. Dropped, its power is cut.
+/// A running virtual machine. Dropping it cuts the power.
 struct Running(Child);
 
 impl Drop for Running {
@@ -129,7 +132,8 @@ impl Drop for Running {
     }
 }
 
-/// Switches the machine off `cuts` times; what was wrong after one of them. `None`: something is missing here, and was named.
+/// Switches the machine off `cuts` times and returns the first problem found, or `None` after printing a missing
+/// prerequisite.
 async fn cut(cuts: u64, seed: u64, without: &str) -> Option<Result<(), String>> {
     let machine = Machine::build()?;
     let place = machine.dir.path().join("fs");
@@ -138,7 +142,7 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Option<Result<(), String>> 
     for round in 0..cuts {
         let start = Instant::now();
         let mut running = machine.start(round, without)?;
-        // Now and then while it starts, with what the cut before has left.
+        // Some rounds cut the power during startup, while the previous failure is being recovered.
         if round % 4 == 3 {
             std::thread::sleep(boot / 2 + boot.mul_f64(dice.roll(1000) as f64 / 1500.0));
         } else {
@@ -175,7 +179,7 @@ async fn a_machine_that_is_switched_off_has_everything_it_acknowledged() {
     }
 }
 
-/// That the cuts find what is wrong.
+/// Verifies that the simulated power failures detect a missing sync.
 #[tokio::test]
 async fn a_machine_that_does_not_sync_is_found_out_when_it_is_switched_off() {
     if let Some(result) = cut(3, 1, "events").await {

@@ -1,4 +1,4 @@
-//! The outbox as a whole.
+//! Tests the outbox end to end.
 
 mod cuts;
 mod damage;
@@ -31,7 +31,7 @@ fn ours(data: impl Into<Bytes>) -> Event {
     Event { id_is_ours: true, data: data.into(), ..sample("x") }
 }
 
-/// Everything in the lane from `from` on, as sequence and data.
+/// Returns the sequence number and data of every event in the lane, starting at `from`.
 async fn read_all(reader: &mut Reader, from: Seq) -> Vec<(Seq, Bytes)> {
     let mut out = Vec::new();
     let mut from = from;
@@ -48,12 +48,12 @@ async fn read_all(reader: &mut Reader, from: Seq) -> Vec<(Seq, Bytes)> {
     out
 }
 
-/// A number from the environment.
+/// Reads a number from the environment variable `name`.
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
-/// Random numbers that a seed repeats.
+/// A seeded pseudorandom number generator.
 struct Seeded(u64);
 
 impl Seeded {
@@ -130,7 +130,7 @@ async fn a_repeated_event_gets_the_first_answer_also_after_a_restart() {
     drop((outbox, writer));
     for _ in 0..2 {
         let outbox = open(&config);
-        tokio::time::sleep(Duration::from_millis(250)).await; // the keeper has looked around
+        tokio::time::sleep(Duration::from_millis(250)).await; // lets maintenance run
         let writer = outbox.writer("a").unwrap();
         assert_eq!(writer.append(batch(&["1", "2", "3"])).await.unwrap(), durable(3, 3, 1, 3));
         assert_eq!(writer.append(batch(&["5", "6"])).await.unwrap(), durable(2, 2, 5, 6));
@@ -162,7 +162,7 @@ async fn a_reused_id_with_other_content_is_another_event() {
     }
 }
 
-/// Scores and traces are written into the stored event. Its sender repeats it without them, or with another trace.
+/// The gateway adds scores and traces to the stored event. The sender repeats it without them, or with another trace.
 #[tokio::test]
 async fn what_the_gateway_adds_does_not_hide_a_repetition() {
     let (_dir, config) = config(&["a"]);
@@ -226,7 +226,7 @@ async fn too_large_an_event_is_refused_and_names_itself() {
 fn what_may_not_be_looked_at_is_not_taken_for_nothing() {
     let (_dir, config) = config(&["a"]);
     let data = &config.node.data_dir;
-    // Root may look everywhere, but not behind a link that leads to itself.
+    // A symlink loop makes the access fail even for root.
     std::os::unix::fs::symlink(DIR, data.join(DIR)).unwrap();
     for error in [inspect(data).err(), Stopped::open(data, Codec::default()).err()] {
         let error = error.expect("it says that there is no outbox").0;
@@ -357,7 +357,7 @@ async fn the_counters_say_what_happened() {
         "tidegate_outbox_committed_events_total{lane=\"a\"} 3",
         "tidegate_outbox_repeated_events_total{lane=\"a\"} 1",
         "tidegate_outbox_refused_events_total{lane=\"a\"} 0",
-        "tidegate_outbox_given_up_events_total{lane=\"a\",reason=\"full\"} 0",
+        "tidegate_outbox_discarded_events_total{lane=\"a\",reason=\"full\"} 0",
         "tidegate_outbox_backlog_events{lane=\"a\"} 2",
         "tidegate_outbox_commit_seconds_count{lane=\"a\"} 2",
     ] {
@@ -396,14 +396,14 @@ async fn damage_behind_which_the_store_has_grown_costs_only_the_block_it_hits() 
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
     let mut reader = outbox.reader("a").unwrap();
-    // More than memory and one reading ahead hold, so that both readings come from the file.
+    // Exceeds the cache and one read-ahead, so that both reads come from the file.
     for _ in 0..30 {
         writer.append((0..100).map(|_| ours(vec![7; 1000])).collect()).await.unwrap();
     }
     let first = reader.read(1, 1000).await.unwrap();
     let known = reader.index.as_ref().map(|k| k.through);
     assert_eq!((first[0].seq, known), (1, Some(3000)));
-    // As if the blocks up to the end of what was known were unreadable.
+    // Simulates unreadable blocks up to the end of the indexed range.
     if let Some(known) = &mut reader.index {
         known.through = 1500;
         known.index.restrict(1..=1000);

@@ -1,8 +1,8 @@
-//! What a power cut may leave: every acknowledged block, and a mark that lags behind.
+//! Tests recovery from a power failure that leaves every acknowledged block but a stale checkpoint.
 
 use super::*;
 
-/// Removes what was not synced: the seals, and the mark since `last`.
+/// Removes the unsynced state: segment summaries, and checkpoint updates after `last`.
 fn cut_power(config: &EdgeConfig, last: Seq, confirmed: Seq) {
     for store in stores(config, "a") {
         let _ = fs::remove_file(store.join("seal"));
@@ -14,7 +14,7 @@ fn cut_power(config: &EdgeConfig, last: Seq, confirmed: Seq) {
 async fn a_commit_that_went_over_the_end_of_a_store_is_still_there() {
     let (_dir, mut config) = config(&["a"]);
     config.outbox.durability = Durability::Disk;
-    config.outbox.max_bytes = 16 << 20; // stores of 2 MiB
+    config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
     writer.append(vec![ours("first")]).await.unwrap();
@@ -38,7 +38,7 @@ async fn without_a_mark_and_without_a_store_no_sequence_is_used_again() {
     let last = outbox.writer("a").unwrap().append(vec![ours("x"); 10]).await.unwrap().last;
     outbox.reader("a").unwrap().confirm(last);
     drop(outbox);
-    // Drained, the store goes soon after the next start; then the mark is damaged.
+    // The drained segment is deleted soon after the next start, and then the checkpoint is damaged.
     for store in stores(&config, "a") {
         fs::remove_dir_all(store).unwrap();
     }
@@ -65,13 +65,13 @@ async fn events_that_pulsar_has_and_the_disk_never_got_do_not_stop_the_lane() {
     assert_eq!(read_all(&mut open(&config).reader("a").unwrap(), 1).await, left, "after another start");
 }
 
-/// Ends the power of a gateway that has taken so many events, when the disk has all that was written.
+/// Appends `events` events and simulates a power failure after all writes have reached the disk.
 async fn run_until_power_cut(config: &EdgeConfig, events: usize) {
     let (outbox, lane) = (open(config), config.node.data_dir.join("outbox/a"));
     if events > 0 {
         outbox.writer("a").unwrap().append(vec![ours("x"); events]).await.unwrap();
     }
-    // The keeper prepares the next store.
+    // Waits for maintenance to prepare the next segment.
     while notes::read_reserve(&lane).is_none() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }

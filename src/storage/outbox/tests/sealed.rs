@@ -1,4 +1,4 @@
-//! Events that lie on disk compressed, encrypted, or both.
+//! Tests events that are stored compressed, encrypted or both.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -7,7 +7,7 @@ use std::path::Path;
 use super::kill::Dice;
 use super::*;
 
-/// A configuration that seals what it writes, with a key of its own.
+/// Returns a configuration with the given compression and encryption settings, and a fresh key if needed.
 pub fn sealed(compress: bool, encrypt: bool) -> (tempfile::TempDir, EdgeConfig) {
     let (dir, mut config) = config(&["a"]);
     config.outbox.compress = compress;
@@ -19,7 +19,7 @@ pub fn sealed(compress: bool, encrypt: bool) -> (tempfile::TempDir, EdgeConfig) 
     (dir, config)
 }
 
-/// A reading with some chance in it, as a device would send.
+/// Returns a realistic sensor reading with pseudorandom values.
 fn reading(n: u64) -> Event {
     let mut dice = Dice(n);
     dice.roll(2);
@@ -71,7 +71,7 @@ async fn stored(outbox: &Outbox, seq: Seq) -> Stored {
     outbox.reader("a").unwrap().read(seq, 1).await.unwrap().remove(0)
 }
 
-/// Whatever was written with other settings is read with those of today; a key may go when nothing waits that needs it.
+/// Data written with earlier settings stays readable. A key can be removed once no undelivered event needs it.
 #[tokio::test]
 async fn settings_and_keys_change_and_everything_is_still_read() {
     let (dir, plain) = config(&["a"]);
@@ -94,7 +94,7 @@ async fn settings_and_keys_change_and_everything_is_still_read() {
         last = append(config).await;
     }
     assert_eq!(last, 250);
-    // Without the older key, and without any, nothing is given up: it does not start.
+    // Without the older key, or without any key, the outbox refuses to open instead of discarding events.
     let text = fs::read_to_string(&file).unwrap();
     let newest: String = text.lines().take(2).map(|line| format!("{line}\n")).collect();
     fs::write(&file, newest).unwrap();
@@ -111,7 +111,7 @@ async fn settings_and_keys_change_and_everything_is_still_read() {
     assert_eq!(open(&plain).status()[0].backlog_events, 0, "all that needed them is delivered");
 }
 
-/// Puts a new key into the place of all others.
+/// Replaces all keys with a new one.
 fn replace_key(config: &EdgeConfig) {
     let file = config.outbox.key_file.as_deref().unwrap();
     fs::remove_file(file).unwrap();
@@ -134,7 +134,7 @@ async fn the_key_of_a_dead_letter_is_asked_for_until_the_letter_is_gone() {
     assert_eq!(open(&config).status()[0].backlog_events, 0);
 }
 
-/// What was delivered stays for a cluster that comes after one that died; without its key it is of no use to that.
+/// Delivered events are kept for a failover, but cannot be resent without their key.
 #[tokio::test]
 async fn delivered_events_whose_key_is_gone_stop_no_lane_that_goes_back() {
     let (_dir, config) = sealed(false, true);
@@ -154,7 +154,7 @@ async fn delivered_events_whose_key_is_gone_stop_no_lane_that_goes_back() {
     assert_eq!(read_all(&mut reader, begin).await, [(3, "new".into())]);
 }
 
-/// Whoever can write to the disk and repair the checksum still cannot change an event: its block is lost, and nothing else.
+/// An attacker who can write to the disk and fix the checksum still cannot alter an event. Only that block is lost.
 #[tokio::test]
 async fn a_forged_block_is_lost_alone() {
     let (_dir, config) = sealed(false, true);

@@ -1,4 +1,5 @@
-//! What subscribers by MQTT were given: told again at every start, an absent session would get one more copy each time. [pure]
+//! Tracks which commands and configurations were published over MQTT. Republishing them at every start would queue
+//! another copy for each offline session. [pure]
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use super::Core;
 use crate::downlink::commands::record::Record;
 
 impl Core {
-    /// Whether a command that waits was published.
+    /// Returns whether a waiting command has been published over MQTT.
     pub fn is_published(&self, device: &str, id: &str) -> bool {
         let known = || {
             let device = self.devices.get(device)?;
@@ -15,19 +16,20 @@ impl Core {
         known().unwrap_or(false)
     }
 
-    /// A command is published now. `None`: it does not wait any more, or was before.
+    /// Marks a command as published. Returns `None` if it is no longer waiting or was already marked.
     pub fn published(&mut self, device: &Arc<str>, id: &Arc<str>) -> Option<Record> {
         let entry = self.devices.get_mut(device)?;
         let seq = *entry.ids.get(id).filter(|seq| entry.waiting.contains_key(seq))?;
         entry.published.insert(seq).then(|| Record::Published { device: device.clone(), id: id.clone() })
     }
 
-    /// Whether a device's configuration was published as it is.
+    /// Returns whether the device's current configuration has been published over MQTT.
     pub fn is_config_published(&self, device: &str) -> bool {
         self.devices.get(device).is_some_and(|d| d.config.is_some() && d.config_published)
     }
 
-    /// This version of a device's configuration is published now. `None`: it is another one meanwhile, or was before.
+    /// Marks `version` of a device's configuration as published. Returns `None` if it has been replaced or was already
+    /// marked.
     pub fn config_published(&mut self, device: &Arc<str>, version: u64) -> Option<Record> {
         let entry = self.devices.get_mut(device)?;
         entry.config.as_ref().filter(|config| config.version == version)?;

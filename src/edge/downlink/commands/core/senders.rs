@@ -1,4 +1,4 @@
-//! Who sent the commands that wait: a device must not obey somebody who is no operator any more. [pure]
+//! Tracks the sender of each waiting command, so that devices do not execute commands from former operators. [pure]
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::downlink::commands::Millis;
 use crate::downlink::commands::record::Record;
 
 impl Core {
-    /// Notes who sent a command that waits. `None`: it does not.
+    /// Records the sender of a waiting command. Returns `None` if the command is not waiting.
     pub fn sent_by(&mut self, device: &Arc<str>, id: &Arc<str>, sender: &Arc<str>) -> Option<Record> {
         let entry = self.devices.get_mut(device)?;
         let seq = *entry.ids.get(id).filter(|seq| entry.waiting.contains_key(seq))?;
@@ -15,7 +15,7 @@ impl Core {
         Some(Record::Sender { device: device.clone(), id: id.clone(), sender: sender.clone() })
     }
 
-    /// Cancels the commands of senders who may send none any more. An empty name is anonymous.
+    /// Cancels the waiting commands of senders for which `may_send` returns `false`. An empty name means anonymous.
     pub fn withdraw(&mut self, now: Millis, may_send: impl Fn(&str) -> bool) -> Vec<Record> {
         let sent = self.devices.values().flat_map(|device| {
             device.senders.iter().filter_map(move |(seq, sender)| Some((sender, device.waiting.get(seq)?)))

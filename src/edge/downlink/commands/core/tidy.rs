@@ -1,4 +1,4 @@
-//! Everything alive as records, in pieces: what the journal needs to drop what lies before. [pure]
+//! Produces the live state as batches of records for journal compaction. [pure]
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::downlink::commands::record::Record;
 use tidegate_storage::journal::time_line::Reading;
 use tidegate_storage::persisted::Recorded;
 
-/// Where the next piece begins: after this device's configuration (0) or command.
+/// Resume point of a compaction: the last device written, and its last sequence number (0 for the configuration).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TidyCursor(Arc<str>, u64);
 
@@ -27,12 +27,12 @@ impl Recorded for Core {
         self.counts().bytes
     }
 
-    /// Sorted by device.
+    /// Returns the next batch of live records, sorted by device.
     fn alive(&self, from: Option<&TidyCursor>, bytes_max: usize) -> (Vec<Record>, Option<TidyCursor>) {
         let (mut records, mut bytes) = (Vec::new(), 0);
         let start: Arc<str> = from.map_or_else(|| "".into(), |c| c.0.clone());
         for (name, device) in self.devices.range(start..) {
-            // Places begin at 1; 0 stands for the configuration.
+            // Sequence numbers start at 1, so 0 stands for the configuration.
             let from = from.filter(|c| c.0 == *name).map(|c| c.1 + 1).unwrap_or(0);
             let config = device.config.as_ref().filter(|_| from == 0).map(|c| (0, c.cost(), Record::Config(c.clone())));
             let waiting = device.waiting.range(from..).map(|(seq, c)| (*seq, c.cost(), Record::Added(c.clone())));

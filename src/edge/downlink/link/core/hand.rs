@@ -1,5 +1,5 @@
-//! The commands that are handed over and not yet acknowledged. Which of them the broker sends again, and when room for
-//! further ones is given back, follows from here. [pure]
+//! Tracks commands that were passed to the receiver but not yet acknowledged to Pulsar. Decides when to request
+//! redelivery and when to return flow permits. [pure]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -8,17 +8,19 @@ use pulsar::message::proto::MessageIdData;
 
 use crate::downlink::link::COMMANDS_MAX;
 
-/// A command that was not taken is asked for again after this: a full disk does not empty at once.
+/// Delay before requesting redelivery of a command that was not stored, because a full disk needs time to free space.
 pub const AGAIN_AFTER: Duration = Duration::from_secs(10);
 
-/// So many commands that were taken are known when they come again: the broker has not heard of it yet, or has forgotten it (a topic that
-/// moves, 4.0.7). More than can be in hand and under way at once.
+/// Number of acknowledged commands remembered to recognize redeliveries. It exceeds the number that can be
+/// unacknowledged or in flight.
+///
+/// The broker redelivers if the acknowledgment has not arrived yet, or if it lost the acknowledgment when the topic
+/// moved (Pulsar 4.0.7).
 const TAKEN_MAX: usize = 4 * COMMANDS_MAX;
 
-/// An entry's place in its topic: ledger and entry.
+/// Position of an entry in its topic: ledger ID and entry ID.
 pub type Key = (u64, u64);
 
-/// The place that an id names.
 pub fn key(id: &MessageIdData) -> Key {
     (id.ledger_id, id.entry_id)
 }
@@ -26,62 +28,59 @@ pub fn key(id: &MessageIdData) -> Key {
 #[derive(Debug)]
 struct Held {
     id: MessageIdData,
-    /// Messages of it that are still with somebody.
+    /// Number of the entry's messages that the receiver has not finished with.
     left: usize,
     refused: bool,
-    /// The consumer that got it last.
+    /// ID of the consumer that most recently received the entry.
     consumer: u64,
     permits: i32,
 }
 
-/// What is to be done for an entry that came.
+/// Classification of an entry that has arrived from the broker.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// Hand it over.
+    /// A new entry, to be passed to the receiver.
     New,
-    /// Somebody has it: so many permits are free at once.
+    /// A redelivery of an entry that the receiver still has. `permits` can be returned immediately.
     Known {
-        /// How many.
         permits: i32,
     },
-    /// It was taken: to be acknowledged once more.
+    /// A redelivery of a finished entry, which must be acknowledged again.
     Taken,
-    /// More than was asked for.
+    /// The broker sent more entries than its permits allow.
     TooMany,
 }
 
-/// What is to be done for an entry that is over.
+/// Tells the caller to acknowledge a finished entry and return its flow permits.
 #[derive(Debug, PartialEq)]
 pub struct Over {
-    /// Acknowledge it,
     pub id: MessageIdData,
-    /// at this consumer, if it is still the one,
+    /// The consumer that received the entry. Nothing is sent if it has been replaced since.
     pub consumer: u64,
-    /// and give these permits back.
     pub permits: i32,
 }
 
-/// The commands in hand.
+/// Commands that were passed to the receiver but not yet acknowledged to Pulsar.
 #[derive(Debug, Default)]
 pub struct Hand {
     held: BTreeMap<Key, Held>,
-    /// What was taken last.
+    /// Positions of the most recently acknowledged entries.
     taken: VecDeque<Key>,
-    /// When what was refused is asked for again.
+    /// Time at which to request redelivery of entries that were not stored.
     again: Option<Instant>,
-    /// Permits that what was refused has used up.
+    /// Flow permits used by the entries that await redelivery.
     owed: i32,
 }
 
 impl Hand {
-    /// `consumer` got the entry `id` with so many messages.
+    /// Registers entry `id`, which `consumer` received and which contains `messages` messages.
     pub fn arrived(&mut self, id: &MessageIdData, consumer: u64, messages: usize, permits: i32) -> Arrival {
         let key = key(id);
         if let Some(held) = self.held.get_mut(&key) {
             if held.consumer == consumer {
                 return Arrival::Known { permits };
             }
-            // It came again after a reconnect: its permits are those of the new consumer now.
+            // The entry was redelivered after a reconnect, so its permits now belong to the new consumer.
             (held.consumer, held.permits) = (consumer, permits);
             return Arrival::Known { permits: 0 };
         }
@@ -95,7 +94,8 @@ impl Hand {
         Arrival::New
     }
 
-    /// Somebody is done with one message of `key`. `consumer`: the one that is open now.
+    /// Records that the receiver has finished with one message of entry `key`, and returns an instruction once the
+    /// whole entry can be acknowledged. `consumer` is the currently open consumer.
     pub fn settled(&mut self, key: Key, taken: bool, consumer: Option<u64>, now: Instant) -> Option<Over> {
         let held = self.held.get_mut(&key)?;
         held.left = held.left.saturating_sub(1);
@@ -118,17 +118,17 @@ impl Hand {
         None
     }
 
-    /// The consumer is gone: the next one gets everything again.
+    /// Cancels the scheduled redelivery, because the next consumer receives all unacknowledged entries anyway.
     pub fn disconnected(&mut self) {
         (self.again, self.owed) = (None, 0);
     }
 
-    /// When [`Hand::due`] is to be asked.
+    /// Returns the time at which [`UnackedCommands::due`] must be called next.
     pub fn deadline(&self) -> Option<Instant> {
         self.again
     }
 
-    /// What was refused is to be asked for again now, with so many permits.
+    /// If redelivery is due, returns the number of flow permits to send with the request.
     pub fn due(&mut self, now: Instant) -> Option<i32> {
         self.again.filter(|at| *at <= now)?;
         self.again = None;

@@ -1,10 +1,12 @@
-//! From nothing to an open part: whose topic it is, a connection to there, and the consumer or producer. The inbox takes
-//! two readers one after the other: the first stands behind everything and can say which message is the last, the second
-//! begins at that one. A message that comes in between is the last, or comes after it. What becomes of that where the last one cannot be
-//! read is in `search`. [pure]
+//! Opens a channel: looks up the topic's broker, connects to it, and creates the consumer or producer. [pure]
 //!
-//! Found out on Pulsar 4.0.7 (tests/downlink_link.rs holds it): a reader's start is included, also without a batch index;
-//! after an unload or a restart the last message is still named, although its ledger is closed.
+//! The inbox needs two readers in sequence. The first starts at the end of the topic and requests the ID of the last
+//! message; the second starts at that message. A message published in between is either the last one or follows it.
+//! `last_message` handles a last message that cannot be read.
+//!
+//! Observed on Pulsar 4.0.7 (checked by tests/downlink_link.rs): a reader's start position is inclusive, even without a
+//! batch index. After an unload or a restart the broker still returns the last message ID, although its ledger is
+//! closed.
 
 use std::time::Instant;
 
@@ -20,23 +22,23 @@ use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::lookup::{Lookup, Place};
 use tidegate_pulsar::wire::requests::{self, Start};
 
-/// The durable subscription of a node's commands.
+/// Name of the durable subscription to a gateway's commands.
 const COMMANDS_SUBSCRIPTION: &str = "tidegate";
 
-/// The entry of a topic that has none: -1 in Java's signed numbers.
+/// Entry ID that Pulsar reports for an empty topic: -1 as a signed Java `long`.
 const NO_ENTRY: u64 = u64::MAX;
 
-/// Messages of the inbox under way at once: only the newest counts.
+/// Flow permits for the inbox reader. One is enough, because only the newest message matters.
 const INBOX_PERMITS: u32 = 1;
 
-/// Where opening a part stands.
+/// Progress of opening a channel.
 #[derive(Clone, Debug)]
 pub struct Step {
     wire: u64,
-    /// The address that the lookup began at.
+    /// The service address at which the lookup started.
     service: Place,
     doing: Doing,
-    /// The number of the request that was sent for it, and when; none while the connection is not up.
+    /// ID and send time of this step's request. `None` until the connection is up.
     asked: Option<(u64, Instant)>,
 }
 
@@ -50,7 +52,7 @@ enum Doing {
     ReaderAt { id: u64, start: Start },
 }
 
-/// What follows an answer.
+/// The step that follows a broker's response.
 enum Next {
     At(Place, Doing),
     Here(Doing),
@@ -58,27 +60,26 @@ enum Next {
 }
 
 impl Step {
-    /// Its connection.
     pub fn wire(&self) -> u64 {
         self.wire
     }
 
-    /// Whether a lookup that began elsewhere has led to `place`.
+    /// Returns whether `place` came from a lookup at a different service address.
     pub fn was_sent_to(&self, place: &Place) -> bool {
         self.service != *place
     }
 
-    /// The answer to this request on this connection is what it waits for.
+    /// Returns whether this step is waiting for the response to `request` on connection `wire`.
     pub fn is_answered_by(&self, wire: u64, request: u64) -> bool {
         self.wire == wire && self.asked.is_some_and(|(asked, _)| asked == request)
     }
 
-    /// When it has taken too long. Connecting has a limit of its own.
+    /// Returns the time at which the pending request times out. Connecting has its own timeout.
     pub fn deadline(&self) -> Option<Instant> {
         self.asked.map(|(_, at)| at + REQUEST_TIMEOUT)
     }
 
-    /// In words.
+    /// Describes the step for timeout errors.
     pub fn what(&self) -> &'static str {
         match self.doing {
             Doing::Lookup(_) => "looking up the topic",
@@ -88,7 +89,7 @@ impl Step {
         }
     }
 
-    /// The consumer or producer that the broker may have by now, and its connection.
+    /// Returns the connection and the ID of the consumer or producer that may already exist at the broker.
     pub fn at_broker(&self) -> Option<(u64, u64)> {
         let id = match self.doing {
             Doing::Lookup(_) => return None,
@@ -106,7 +107,7 @@ impl Step {
 }
 
 impl Core {
-    /// Begins to open `part`.
+    /// Starts opening `part` with a topic lookup.
     pub(super) fn begin(&mut self, part: Part, now: Instant, out: &mut Vec<Effect>) {
         let addresses = &self.settings.addresses;
         let Some(address) = addresses.get(self.turn % addresses.len().max(1)) else { return };
@@ -128,7 +129,7 @@ impl Core {
         id
     }
 
-    /// Sends the request of `part`'s step, once its connection is up.
+    /// Sends the request for `part`'s current step, if its connection is up.
     pub(super) fn proceed(&mut self, part: Part, now: Instant, out: &mut Vec<Effect>) {
         let request = self.number();
         let (node, incarnation) = (self.settings.node.clone(), self.settings.incarnation.clone());
@@ -156,7 +157,7 @@ impl Core {
         }
     }
 
-    /// The broker has answered `part`'s request.
+    /// Handles the broker's response to the request of `part`'s current step.
     pub(super) fn answer(&mut self, part: Part, answer: BaseCommand, now: Instant, out: &mut Vec<Effect>) {
         let State::Opening(step) = &self.slot(part).state else { return };
         let step = step.clone();
@@ -189,7 +190,7 @@ impl Core {
                 None => Ok(Next::At(lookup.next().clone(), Doing::Lookup(lookup))),
             },
             Doing::Producer { id } => {
-                // With deduplication on, the broker drops what it thinks it has.
+                // Continue from the broker's last sequence ID, or deduplication would drop new reports.
                 self.last_seq = requests::last_sequence(&broker, &topic, answer)?.unwrap_or(0);
                 Ok(Next::Open(id))
             }
@@ -216,7 +217,7 @@ impl Core {
         }
     }
 
-    /// Another reader of the inbox in place of the one that was open.
+    /// Opens a new inbox reader at `start`, on the same connection as the previous one.
     pub(super) fn reopen_inbox(&mut self, start: Start, now: Instant, out: &mut Vec<Effect>) {
         let wire = self.slot(Part::Inbox).state.wire();
         let Some(Wire { id: wire, place, .. }) = self.wires.iter().find(|w| Some(w.id) == wire) else { return };
@@ -233,14 +234,15 @@ impl Core {
                 self.search.opened(now);
                 out.push(send(wire, requests::flow(id, INBOX_PERMITS)));
             }
-            Part::Commands => out.push(send(wire, requests::flow(id, COMMANDS_MAX as u32))), // 16
+            Part::Commands => out.push(send(wire, requests::flow(id, COMMANDS_MAX as u32))), // 16 fits in a u32
             Part::Reports => {}
         }
         out.push(Effect::Opened(part));
     }
 }
 
-/// The consumer of a node's commands: one at a time, from the first command on.
+/// Builds the request for an exclusive, durable subscription to the gateway's commands, starting at the earliest
+/// message.
 fn commands(topic: &str, consumer_id: u64, request_id: u64, name: &str) -> BaseCommand {
     requests::subscribe(CommandSubscribe {
         topic: topic.to_owned(),

@@ -1,8 +1,9 @@
-//! The newest message of the inbox that can be read. [pure]
+//! Finds the newest readable message in the inbox. [pure]
 //!
-//! Any producer can send what no broker can read: it is stored, and passed over when its turn comes. While it is the last message, brokers
-//! refuse to say which one that is, or name one that never comes (Pulsar 4.0.7; `tests/control/wire.rs`). The inbox is then read until the
-//! broker has nothing left: what came lately, and if that is nothing, all of it.
+//! Any producer can send a message that brokers cannot parse. They store it, but skip it on delivery. While it is the
+//! last message, brokers either refuse to return the last message ID or return one that is never delivered (Pulsar
+//! 4.0.7; `tests/control/wire.rs`). The link then reads until the broker has no backlog left: first the recent
+//! messages, then the whole topic if there were none.
 
 use std::time::{Duration, Instant};
 
@@ -13,40 +14,40 @@ use super::{Core, Effect, Part, State, send};
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::requests::{self, Start};
 
-/// How far back is looked first, in seconds: most often the last message that can be read is one that was just sent.
+/// How far back the first search reads, in seconds. The last readable message is usually a recent one.
 const LATELY_S: u64 = 3600;
 
-/// The broker is asked what is left once nothing has come for so long.
+/// Idle time after which the broker is asked for the reader's backlog.
 const ASK_AFTER: Duration = Duration::from_secs(1);
 
-/// What the reader of the inbox is at.
+/// The stage of the search, which determines whether an arriving message is the newest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Stage {
-    /// Whatever comes is the newest.
+    /// The reader is at the end of the topic, so every arriving message is the newest.
     #[default]
     Live,
-    /// The same, but first the message is to come that the broker has named as the last.
+    /// Like `Live`, but still waiting for the message that the broker reported as the last.
     Named,
-    /// What comes may be old.
+    /// The reader was rewound, so arriving messages may be old.
     Back,
 }
 
-/// Where the search stands.
+/// State of the search for the newest readable inbox message.
 #[derive(Debug, Default)]
 pub struct Search {
     stage: Stage,
-    /// The newest so far.
+    /// The newest readable message found so far.
     found: Option<Bytes>,
-    /// All of the inbox is read.
+    /// Whether the search reads the whole topic rather than only recent messages.
     whole: bool,
-    /// The last question.
+    /// ID of the last backlog request.
     asked: u64,
-    /// When the next one is due; none while no reader is open.
+    /// Time of the next backlog request. `None` while no reader is open or no search is running.
     ask_at: Option<Instant>,
 }
 
 impl Search {
-    /// Where a reader is to begin when the broker has named this message as the last, or cannot.
+    /// Returns the reader's start position, given the last message ID if the broker returned one.
     pub fn begin(&mut self, last: Option<MessageIdData>) -> Start {
         match last {
             Some(last) => {
@@ -62,12 +63,12 @@ impl Search {
         if self.whole { Start::First } else { Start::Ago(LATELY_S) }
     }
 
-    /// The reader is open.
+    /// Schedules the first backlog request after the reader has opened.
     pub fn opened(&mut self, now: Instant) {
         self.ask_at = (self.stage != Stage::Live).then_some(now + ASK_AFTER);
     }
 
-    /// A message has come; whether it is the newest.
+    /// Records the arrival of a message, and returns whether it is known to be the newest.
     pub fn came(&mut self, now: Instant) -> bool {
         if self.stage == Stage::Back {
             self.ask_at = Some(now + ASK_AFTER);
@@ -77,12 +78,12 @@ impl Search {
         true
     }
 
-    /// A message that may be the newest.
+    /// Remembers `message` as the newest one found so far.
     pub fn keep(&mut self, message: Bytes) {
         self.found = Some(message);
     }
 
-    /// When [`Core::ask_what_is_left`] has something to do.
+    /// Returns the time at which [`LinkCore::request_backlog`] must be called next.
     pub fn deadline(&self) -> Option<Instant> {
         self.ask_at
     }
@@ -99,7 +100,7 @@ impl Core {
         out.push(send(wire, requests::what_is_left(id, request)));
     }
 
-    /// The broker has counted what is not acknowledged, without what it has passed over.
+    /// Handles the broker's backlog count, which covers unacknowledged messages but not those that it skipped.
     pub(super) fn left(&mut self, answer: &CommandConsumerStatsResponse, now: Instant, out: &mut Vec<Effect>) {
         if self.search.ask_at.is_none() || answer.request_id != self.search.asked {
             return;
@@ -123,9 +124,9 @@ impl Core {
         self.read_inbox_from(start, now, out);
     }
 
-    /// Goes on with another reader, on the same connection.
+    /// Replaces the inbox reader with one that starts at `start`, on the same connection.
     pub(super) fn read_inbox_from(&mut self, start: Start, now: Instant, out: &mut Vec<Effect>) {
-        // An answer to the one before says nothing of this one.
+        // Ignore a late backlog response for the previous reader.
         (self.search.asked, self.search.ask_at) = (0, None);
         self.give_back(Part::Inbox, out);
         self.reopen_inbox(start, now, out);

@@ -1,4 +1,5 @@
-//! What goes through open parts: inbox messages, commands and their acknowledgements, reports and their receipts. [pure]
+//! Handles traffic on open channels: inbox messages, commands and their acknowledgments, and reports and their
+//! receipts. [pure]
 
 use std::time::Instant;
 
@@ -13,12 +14,12 @@ use tidegate_pulsar::wire::connection::refused;
 use tidegate_pulsar::wire::requests::{self, Start};
 use tidegate_pulsar::wire::{LinkError, Unreadable};
 
-/// An entry of a topic, on its way to a consumer.
+/// A received topic entry, with the connection and consumer that it arrived on.
 struct Entry {
     wire: u64,
     consumer: u64,
     id: MessageIdData,
-    /// What it counted for; `None`: that could not be read.
+    /// Number of flow permits that the entry used, or `None` if its metadata is unreadable.
     permits: Option<i32>,
 }
 
@@ -30,7 +31,7 @@ impl Core {
             _ => false,
         };
         let entry = Entry { wire, consumer: to.consumer_id, id: plain(to.message_id), permits };
-        // One for a consumer that we have closed meanwhile comes again to the next.
+        // An entry for a consumer that has since been closed is redelivered to the next one.
         if open(Part::Inbox) {
             self.inbox(entry, content, now, out);
         } else if open(Part::Commands) {
@@ -39,7 +40,7 @@ impl Core {
     }
 
     fn inbox(&mut self, entry: Entry, content: Result<Vec<Bytes>, Unreadable>, now: Instant, out: &mut Vec<Effect>) {
-        // The reader needs no acknowledgement; with it the topic's figures show no backlog.
+        // A reader need not acknowledge, but doing so keeps the topic's statistics from showing a backlog.
         out.push(send(entry.wire, requests::ack(entry.consumer, AckType::Cumulative, entry.id.clone())));
         let is_empty = matches!(&content, Ok(messages) if messages.is_empty());
         let is_newest = !is_empty && self.search.came(now);
@@ -53,11 +54,11 @@ impl Core {
                 self.passed = Some(hand::key(&entry.id));
                 out.push(Effect::Unfit(Part::Inbox, unfit));
             }
-            // One that can be read is looked for.
+            // The search continues until it finds a readable message.
             Err(_) => {}
         }
         if !is_newest && entry.permits.is_none() {
-            // A new count begins behind it.
+            // The permit count is unknown now, so start a new reader after this entry.
             let next = MessageIdData { entry_id: entry.id.entry_id.wrapping_add(1), ..entry.id };
             return self.read_inbox_from(Start::At(next), now, out);
         }
@@ -84,19 +85,20 @@ impl Core {
                 self.give_room(Part::Commands, &entry, now, out);
             }
             Arrival::TooMany => {
-                let reason = format!("more than the {COMMANDS_MAX} commands that it was asked for");
+                let reason = format!("it sent more than the {COMMANDS_MAX} commands requested");
                 let error = LinkError::Protocol { broker: self.broker_of(Part::Commands), reason };
                 self.fail(Part::Commands, error, now, out);
             }
         }
     }
 
-    /// The broker counts permits down; where it is not known by how many, the count begins anew with a new consumer.
+    /// Returns an entry's flow permits to the broker. If their number is unknown, reopens the consumer to reset the
+    /// count.
     fn give_room(&mut self, part: Part, entry: &Entry, now: Instant, out: &mut Vec<Effect>) {
         match entry.permits {
             Some(permits) => give_back(entry.wire, entry.consumer, permits, out),
             None => {
-                let reason = "a message whose metadata cannot be read".to_owned();
+                let reason = "a message has unreadable metadata".to_owned();
                 self.fail(part, LinkError::Protocol { broker: self.broker_of(part), reason }, now, out);
             }
         }
@@ -125,24 +127,24 @@ impl Core {
                 out.push(Effect::Publish(wire, id, self.last_seq, bytes));
                 return;
             }
-            _ => NotSent::Down(self.last_error.clone().unwrap_or_else(|| "it is not connected yet".to_owned())),
+            _ => NotSent::Down(self.last_error.clone().unwrap_or_else(|| "the first connection attempt has not finished yet".to_owned())),
         };
         out.push(Effect::Answer(number, Err(answer)));
     }
 
     pub(super) fn receipt(&mut self, wire: u64, receipt: &CommandSendReceipt, now: Instant, out: &mut Vec<Effect>) {
         let Some(sent) = self.take_sent(wire, receipt.producer_id, receipt.sequence_id) else { return };
-        // The id of something that was not stored: (-1, -1) in Java's signed numbers.
+        // A message that was not stored has the ID (-1, -1), as signed Java `long` values.
         let dropped = receipt.message_id.as_ref().is_some_and(|m| m.ledger_id == u64::MAX && m.entry_id == u64::MAX);
         if !dropped {
             out.push(Effect::Answer(sent.number, Ok(())));
             return;
         }
         let broker = self.broker_of(Part::Reports);
-        let reason = "it took a new report for an old one (deduplication)".to_owned();
+        let reason = "deduplication dropped a new report as a duplicate".to_owned();
         let error = LinkError::Protocol { broker, reason };
         out.push(Effect::Answer(sent.number, Err(NotSent::Refused(error.to_string()))));
-        // The next producer begins with the broker's last sequence.
+        // The next producer continues from the broker's last sequence ID.
         self.fail(Part::Reports, error, now, out);
     }
 
@@ -164,7 +166,7 @@ fn give_back(wire: u64, consumer: u64, permits: i32, out: &mut Vec<Effect>) {
     out.extend(requests::give_back(consumer, permits).map(|flow| send(wire, flow)));
 }
 
-/// An id as acknowledgements name it: the whole entry.
+/// Removes the batch fields from a message ID, so that an acknowledgment covers the whole entry.
 fn plain(id: MessageIdData) -> MessageIdData {
     MessageIdData {
         ledger_id: id.ledger_id,

@@ -1,4 +1,5 @@
-//! The core against brokers played by the test: histories of faults by the thousand, and the rules one by one.
+//! Tests the control link's state machine against simulated brokers, with thousands of random fault histories and a
+//! test for each rule.
 
 mod world;
 
@@ -79,14 +80,14 @@ proptest! {
     }
 }
 
-/// Connected, with everything open.
+/// Returns a connected world with all producers and consumers open.
 fn connected() -> World {
     let mut world = World::new(7);
     world.calm();
     world
 }
 
-/// What the core does about `input` now.
+/// Feeds `input` to the state machine and returns its effects.
 fn effects(world: &mut World, input: Input) -> Vec<Effect> {
     let mut out = Vec::new();
     world.core.handle(input, world.now, &mut out);
@@ -168,7 +169,7 @@ fn a_broker_that_only_its_neighbours_reach_is_told_with_the_way_out() {
     }
 }
 
-/// While a broker is away, all gateways whose topics it has ask the others where these are.
+/// While a broker is down, every gateway with topics on it sends lookups to the other brokers.
 #[test]
 fn a_broker_that_cannot_be_reached_where_lookups_lead_is_tried_less_and_less_often() {
     let mut world = World::new(7);
@@ -191,7 +192,7 @@ fn a_report_is_answered_when_stored_refused_lost_or_too_late() {
     assert_eq!(world.told(sent), None);
     world.deliver(10);
     assert_eq!(world.told(sent), Some(Ok(())));
-    // Refused: its sender hears the broker's words, and the producer is opened anew.
+    // Rejected report: the sender gets the broker's error text, and the producer is reopened.
     let (wire, producer_id) = open(&world, Part::Reports);
     let out = effects(&mut world, Input::Report(100, b"1000".to_vec()));
     let [Effect::Publish(_, _, sequence_id, _)] = out[..] else { panic!("{out:?}") };
@@ -207,7 +208,7 @@ fn a_report_is_answered_when_stored_refused_lost_or_too_late() {
     assert!(out.iter().any(|e| matches!(e, Effect::Send(_, c) if c.close_producer.is_some())), "{out:?}");
     let out = effects(&mut world, Input::Report(101, b"x".to_vec()));
     assert!(matches!(&out[..], [Effect::Answer(101, Err(NotSent::Down(why)))] if why.contains("disk")), "{out:?}");
-    // Taken for a repetition (deduplication): not stored, whatever the receipt's name.
+    // Dropped by deduplication: the report is not stored, although the broker sends a receipt.
     let mut world = connected();
     let (wire, producer_id) = open(&world, Part::Reports);
     let out = effects(&mut world, Input::Report(102, b"1000".to_vec()));
@@ -217,7 +218,7 @@ fn a_report_is_answered_when_stored_refused_lost_or_too_late() {
     let receipt = BaseCommand { send_receipt: Some(receipt), ..BaseCommand::default() };
     let out = effects(&mut world, Input::Command(wire, Box::new(receipt)));
     assert!(matches!(&out[0], Effect::Answer(102, Err(NotSent::Refused(_)))), "{out:?}");
-    // No receipt: not for ever.
+    // No receipt: the report times out.
     let mut world = connected();
     let lost = world.report();
     world.pass(PING_AFTER.as_millis() as u64);
@@ -248,7 +249,7 @@ fn an_unfit_inbox_message_is_passed_over_and_not_fetched_again() {
     );
     assert!(out.iter().any(|e| matches!(e, Effect::Unfit(Part::Inbox, _))));
     assert!(out.iter().any(|e| matches!(e, Effect::Send(_, c) if c.flow.is_some())), "the next one may come");
-    // The brokers have forgotten to send it, and after a cut it is the last message: it is known.
+    // After a disconnect, the last message is already known, even if the brokers do not resend it.
     world.cut_one(0);
     for _ in 0..20 {
         world.notice();
@@ -263,7 +264,7 @@ fn an_unfit_inbox_message_is_passed_over_and_not_fetched_again() {
     assert_eq!(world.heard, Some(1));
 }
 
-/// Any producer can send what no broker can read.
+/// Any producer can publish a message that no broker can parse.
 #[test]
 fn the_newest_inbox_message_that_can_be_read_comes_also_where_the_broker_does_not_name_it() {
     for (how, long_ago) in [(Odd::Refused, false), (Odd::Refused, true), (Odd::Named, false), (Odd::Named, true)] {
@@ -291,7 +292,7 @@ fn a_command_that_can_never_be_taken_is_acknowledged() {
         assert!(matches!(&out[0], Effect::Send(_, c) if c.ack.is_some()), "{out:?}");
         let follows = |e: &Effect| match e {
             Effect::Send(_, c) if permits.is_some() => c.flow.is_some(),
-            // Nobody knows how many permits it took: a new consumer begins with all.
+            // The number of permits used is unknown, so a new consumer starts with the full amount.
             Effect::Send(_, c) => c.close_consumer.is_some(),
             _ => false,
         };
@@ -300,7 +301,7 @@ fn a_command_that_can_never_be_taken_is_acknowledged() {
     assert!(world.core.is_connected(), "inbox and reports go on");
 }
 
-/// Any producer can say any number. Brokers count by it, and their sums wrap.
+/// A producer can claim any batch size. Brokers use it to count permits, and their counters overflow.
 #[test]
 fn whatever_a_message_says_of_its_batch_the_next_one_may_come() {
     for part in [Part::Inbox, Part::Commands] {
@@ -333,7 +334,7 @@ fn a_batch_of_commands_is_acknowledged_when_all_of_it_is_taken() {
     let out = effects(&mut world, Input::Settled((1, 5), true));
     let [Effect::Send(_, ack), Effect::Send(_, flow)] = &out[..] else { panic!("{out:?}") };
     assert!(ack.ack.is_some() && flow.flow.as_ref().is_some_and(|f| f.message_permits == 2), "{out:?}");
-    // One of them is not taken: all of it comes again, after a while, with its room.
+    // If one command is not accepted, the whole batch is redelivered after a delay, and its permits are restored.
     effects(&mut world, Input::Message(wire, message(consumer, 6, Some(2), batch())));
     effects(&mut world, Input::Settled((1, 6), false));
     assert!(effects(&mut world, Input::Settled((1, 6), true)).is_empty());
@@ -351,7 +352,7 @@ fn an_acknowledgement_that_comes_after_its_consumer_is_sent_when_the_command_com
     world.deliver(10);
     let (_, before) = open(&world, Part::Commands);
     world.unload(Part::Commands, 0);
-    // The new consumer is open, and what it gets is still under way.
+    // The new consumer is open, and its messages are still in flight.
     while !matches!(world.core.slot(Part::Commands).state, State::Open { id, .. } if id != before) {
         world.deliver(1);
         world.pass(100);

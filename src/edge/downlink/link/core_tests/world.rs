@@ -1,5 +1,5 @@
-//! Two brokers with three topics, a network that delivers late or not at all, and somebody who takes commands: the
-//! world that the core is driven through.
+//! Simulation that drives the link's state machine: two brokers with three topics, a network that delays or drops
+//! traffic, and a command receiver.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,7 +14,7 @@ use super::*;
 use crate::downlink::link::{COMMANDS_MAX, REPORTS_MAX};
 use tidegate_pulsar::names;
 
-/// What the broker has open for a connection.
+/// A consumer that the broker has open on a connection.
 #[derive(Debug)]
 struct Consumer {
     part: Part,
@@ -22,23 +22,23 @@ struct Consumer {
     next: u64,
 }
 
-/// A connection, as the network and the brokers see it.
+/// A connection, as seen by the network and the brokers.
 #[derive(Debug)]
 struct Line {
     place: Place,
     up: bool,
-    /// Our end is gone, and the broker does not know yet.
+    /// The client has closed its end, but the broker has not noticed yet.
     zombie: bool,
     coming: VecDeque<Input>,
     consumers: BTreeMap<u64, Consumer>,
     producers: BTreeSet<u64>,
 }
 
-/// What brokers say of the last message when they cannot read it.
+/// How a broker responds to a request for the last message ID when it cannot parse that message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Odd {
     Refused,
-    /// It is named, and never sent.
+    /// The broker returns the ID, but never delivers the message.
     Named,
 }
 
@@ -46,24 +46,24 @@ pub struct World {
     pub core: Core,
     pub now: Instant,
     lines: BTreeMap<u64, Line>,
-    /// Which of the two brokers has a part's topic.
+    /// For each channel, the broker that owns its topic.
     owner: [usize; 3],
-    /// Messages of the inbox; each is its number.
+    /// Number of inbox messages. Each message's payload is its index.
     pub inbox: u64,
-    /// Behind them lies one that no broker can read.
+    /// Set if the inbox ends with a message that brokers cannot parse.
     odd: Option<Odd>,
-    /// So many of them came long ago.
+    /// Number of inbox messages that are too old for a search of recent messages.
     old: u64,
     pub commands: u64,
     acked: BTreeSet<u64>,
     stored: Vec<u64>,
     last_seq: i64,
-    /// Commands that somebody has.
+    /// Commands that the receiver is still processing.
     pub hands: Vec<Key>,
     taken: BTreeSet<u64>,
-    /// Those of them that were taken since the process began.
+    /// Commands stored since the simulated process last started.
     done: BTreeSet<u64>,
-    /// The last inbox message heard.
+    /// Index of the last inbox message received.
     pub heard: Option<u64>,
     reports: u64,
     answered: BTreeMap<u64, Result<(), NotSent>>,
@@ -169,7 +169,7 @@ impl World {
                 };
                 assert!(self.lines.insert(id, line).is_none(), "a connection's number was used twice");
             }
-            // Our end closes: the broker finds that out at once, or never hears of it.
+            // When the client closes its end, the broker notices either immediately or never.
             Effect::Drop(id) => self.leave(id, true),
             Effect::Finish(id) => self.leave(id, false),
             Effect::Send(id, command) => self.broker(id, *command),
@@ -183,7 +183,7 @@ impl World {
             }
             Effect::Inbox(_, bytes) => {
                 let n = text(&bytes);
-                // At each opening the newest once more, and never an older one.
+                // The newest message may repeat after each reconnect, but an older one must never follow it.
                 assert!(self.heard.is_none_or(|last| n >= last), "{n} after {:?}", self.heard);
                 self.heard = Some(n);
             }
@@ -210,7 +210,7 @@ impl World {
         self.lines.get_mut(&id).filter(|l| l.up && !l.zombie)
     }
 
-    /// The broker gets a command and answers.
+    /// Simulates the broker's response to a protocol command.
     fn broker(&mut self, id: u64, command: BaseCommand) {
         let (end, odd) = (self.inbox, self.odd);
         let Some(line) = self.open_line(id) else { return };
@@ -298,7 +298,7 @@ impl World {
         success(asked.request_id)
     }
 
-    /// Flow, acknowledgements, redelivery.
+    /// Handles flow permits, acknowledgments and redelivery requests.
     fn consume(&mut self, id: u64, command: BaseCommand) {
         let Some(line) = self.lines.get_mut(&id) else { return };
         if let Some(flow) = command.flow
@@ -320,7 +320,7 @@ impl World {
         }
     }
 
-    /// Brokers send what there is to whom there is room for.
+    /// Delivers available messages to every consumer that has permits.
     fn dispatch(&mut self) {
         for (id, line) in &mut self.lines {
             for (consumer_id, consumer) in &mut line.consumers {
@@ -361,9 +361,9 @@ impl World {
         self.stored.push(text(bytes));
     }
 
-    // What may happen.
+    // Events that tests can inject.
 
-    /// A connection attempt ends.
+    /// Completes one pending connection attempt, successfully if `works`.
     pub fn connect(&mut self, works: bool) {
         let Some(id) = self.lines.iter().find(|(_, l)| !l.up).map(|(id, _)| *id) else { return };
         if works {
@@ -374,7 +374,7 @@ impl World {
         }
     }
 
-    /// All connection attempts end, those to the broker `away` without success. How many of these there were.
+    /// Completes all connection attempts, failing those to broker `away`. Returns the number of failures.
     pub fn connect_but(&mut self, away: usize) -> usize {
         let mut failed = 0;
         while let Some(line) = self.lines.values().find(|line| !line.up) {
@@ -391,7 +391,7 @@ impl World {
         self.tell(Input::Lost(id, LinkError::Lost { broker, reason: "cut".to_owned() }));
     }
 
-    /// The `n`th connection is cut.
+    /// Cuts the `n`th open connection.
     pub fn cut_one(&mut self, n: usize) {
         let ids: Vec<u64> = self.lines.iter().filter(|(_, l)| l.up && !l.zombie).map(|(id, _)| *id).collect();
         if !ids.is_empty() {
@@ -399,10 +399,10 @@ impl World {
         }
     }
 
-    /// The process ends without a word, and begins again.
+    /// Simulates a crash and restart, without closing any connection.
     pub fn restart(&mut self, seed: u64) {
         self.lines.retain(|_, l| l.up);
-        // Numbers of connections begin anew.
+        // The new process numbers its connections from the start again.
         let old = std::mem::take(&mut self.lines);
         self.lines.extend(old.into_iter().map(|(id, line)| (id + (1 << 32), Line { zombie: true, ..line })));
         for number in 1..=self.reports {
@@ -413,12 +413,12 @@ impl World {
         self.tell(Input::Time);
     }
 
-    /// Brokers find connections dead.
+    /// Lets the brokers detect dead connections.
     pub fn notice(&mut self) {
         self.lines.retain(|_, l| !l.zombie);
     }
 
-    /// Up to `n` of what is on its way arrives.
+    /// Delivers up to `n` inputs that are in flight.
     pub fn deliver(&mut self, n: usize) {
         for _ in 0..n {
             let coming = self.lines.iter_mut().find(|(_, l)| l.up && !l.zombie && !l.coming.is_empty());
@@ -428,7 +428,7 @@ impl World {
         }
     }
 
-    /// A part's topic is unloaded, and loaded by `owner`.
+    /// Unloads the topic of `part` and moves it to broker `owner`.
     pub fn unload(&mut self, part: Part, owner: usize) {
         self.owner[part as usize] = owner;
         for (id, line) in &mut self.lines {
@@ -451,7 +451,7 @@ impl World {
         }
     }
 
-    /// Somebody sends what no broker can read. `long_ago`: all before it came long before.
+    /// Appends a message that brokers cannot parse. With `long_ago`, all earlier messages count as old.
     pub fn spoil_inbox(&mut self, how: Odd, long_ago: bool) {
         self.odd = Some(how);
         self.old = if long_ago { self.inbox } else { self.old };
@@ -468,7 +468,7 @@ impl World {
         self.dispatch();
     }
 
-    /// Somebody is done with the `n`th command in hand.
+    /// Finishes the `n`th command that the receiver is processing.
     pub fn settle(&mut self, n: usize, taken: bool) {
         if self.hands.is_empty() {
             return;
@@ -496,12 +496,12 @@ impl World {
         self.tell(Input::Time);
     }
 
-    /// Whether report `n` is stored, if its sender was told so; `None`: not answered.
+    /// Returns the result of report `n`, or `None` if there is none yet.
     pub fn told(&self, n: u64) -> Option<Result<(), NotSent>> {
         self.answered.get(&n).cloned()
     }
 
-    /// Everybody is well from here on: in how many rounds everything has come through.
+    /// Stops injecting faults and runs until everything has been delivered. Panics if that takes more than 400 rounds.
     pub fn calm(&mut self) {
         let last = self.report();
         let mut retry = last;
@@ -545,7 +545,8 @@ fn text(bytes: &[u8]) -> u64 {
     std::str::from_utf8(bytes).unwrap().parse().unwrap()
 }
 
-/// What a broker says of the last message; the topic may have been closed meanwhile, by an unload.
+/// Builds the broker's response to a request for the last message ID. An unload may have closed the topic in the
+/// meantime.
 fn last_message(asked: &CommandGetLastMessageId, is_open: bool, odd: Option<Odd>, end: u64) -> BaseCommand {
     let entry_id = if odd == Some(Odd::Named) { end } else { end.wrapping_sub(1) };
     match is_open {

@@ -1,4 +1,4 @@
-//! Real files: damage is found, and kill -9 at any moment leaves a configuration that can be loaded.
+//! Tests trials on real files: corruption is detected, and `kill -9` at any moment leaves a loadable configuration.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -17,7 +17,7 @@ use crate::downlink::trial::{
 fn document(number: u64) -> (Digest, Vec<u8>) {
     let mut digest = [7; 32];
     digest[..8].copy_from_slice(&number.to_le_bytes());
-    // Of different lengths, so that the end of a longer one would be seen.
+    // Lengths vary so that leftover bytes of a longer document would be detected.
     (digest, format!("number = {number}\n").repeat(1 + (number % 97) as usize * 40).into_bytes())
 }
 
@@ -37,7 +37,7 @@ fn what_is_written_is_read_until_it_is_replaced() {
     slots.write(Slot::A, 3.into(), one, &text).unwrap();
     assert_eq!(slots.find().unwrap().record, Ok(Some(Record::default())), "a slot without a record is a loss");
     slots.write(Slot::B, Number::new(1, 4), two, &other).unwrap();
-    // What a cut left.
+    // A partial file left by a power loss.
     fs::write(dir.path().join("slot-a.new"), b"half of").unwrap();
     assert_eq!(slots.read(Slot::A, &one).unwrap(), text);
     assert!(matches!(slots.read(Slot::A, &two), Err(SlotError::Other(_))));
@@ -84,7 +84,7 @@ proptest! {
 const CHILD_DIR: &str = "TIDEGATE_TEST_TRIAL_DIR";
 const ROUNDS: u32 = 60;
 
-/// Every third document cannot be applied.
+/// Returns false for every third document, which fails to apply.
 fn works(number: u64) -> bool {
     !number.is_multiple_of(3)
 }
@@ -93,7 +93,7 @@ fn say(line: &str) {
     std::io::stdout().lock().write_all(format!("\n{line}\n").as_bytes()).unwrap();
 }
 
-/// The child: not a test of its own. Tries one document after the other on real files, until it is killed.
+/// Child process of the kill test. Runs one trial after another on real files until it is killed.
 #[test]
 #[ignore = "the child process of kill_9_at_any_moment_leaves_what_can_be_loaded"]
 fn child() {
@@ -141,13 +141,15 @@ fn answer(slots: &Slots, action: Action) -> Vec<Input> {
         Action::Probe { probe } => vec![Input::ProbeAcknowledged { probe }],
         Action::CheckHealth { check } => vec![Input::Healthy { check }],
         Action::Report(report) => vec![Input::ReportAcknowledged { seq: report.seq }],
-        // The committed one has its link, or nothing has been lost for so long.
+        // No probing is needed: the committed configuration is connected, or has not been offline long enough.
         Action::Look { .. } => Vec::new(),
     }
 }
 
-/// What it said was committed, and decided. It is killed after three documents, `moment` thousandths of the last one's
-/// time later: in the middle of the next, however slow the disk.
+/// Runs the child and returns the committed and decided numbers that it printed.
+///
+/// After three documents, waits `moment` thousandths of the last one's duration and kills the child, so the kill lands
+/// inside the next trial at any disk speed.
 fn run_child(dir: &Path, moment: u32) -> Vec<(u64, u64)> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "downlink::trial::tests::disk::child", "--ignored", "--nocapture", "--test-threads=1"])
@@ -165,7 +167,7 @@ fn run_child(dir: &Path, moment: u32) -> Vec<(u64, u64)> {
     child.kill().unwrap(); // SIGKILL
     said.extend(out);
     child.wait().unwrap();
-    // The last line may be cut.
+    // The last line may be truncated.
     said.pop();
     let settled = said.iter().filter_map(|line| line.strip_prefix("C ")?.split_once(' '));
     settled.map(|(committed, settled)| (committed.parse().unwrap(), settled.parse().unwrap())).collect()
@@ -187,7 +189,7 @@ fn kill_9_at_any_moment_leaves_what_can_be_loaded() {
         assert!(is.0 == 0 || works(is.0));
         assert!(is.0 >= committed && is.1 >= settled, "round {round}: {record:?}");
         let (_, actions) = Machine::start(Policy::default(), &found, 0);
-        // Counted before it is loaded, or loaded.
+        // The start is either counted before loading, or the document is loaded directly.
         for action in &actions {
             if let Action::Apply { place: Place::Slot { slot, digest }, .. } = action {
                 assert!(slots.read(*slot, digest).is_ok(), "round {round}: {action:?}");

@@ -1,4 +1,4 @@
-//! Stories that the random histories tell too seldom, or whose way matters and not only the end.
+//! Tests scenarios that random histories rarely produce, or whose intermediate steps matter.
 
 use super::place_of;
 use super::world::{DiskFault, Document, Kind, World};
@@ -79,7 +79,7 @@ fn a_link_that_dies_in_every_trial_ends_in_link_unsteady_after_three() {
         world.run(3 * MINUTE);
         assert_eq!(outcomes(&world), []);
         world.link = true;
-        // Until the committed one has a probe acknowledged and the next trial begins.
+        // Run until a probe of the committed configuration is acknowledged and the next trial starts.
         for _ in 0..100 {
             if world.machine.running() == Place::Local {
                 world.connect();
@@ -90,7 +90,7 @@ fn a_link_that_dies_in_every_trial_ends_in_link_unsteady_after_three() {
     }
     world.run(MINUTE);
     assert_eq!(outcomes(&world), [(1, Outcome::Reverted, Some(Reason::LinkUnsteady))]);
-    // Assigned anew.
+    // The same document is assigned again.
     world.offer(2, good());
     world.run(MINUTE);
     assert_eq!(outcomes(&world).last(), Some(&(2, Outcome::Committed, None)));
@@ -204,7 +204,7 @@ fn a_restart_gives_a_trial_no_new_time() {
     let trials = |world: &World| world.machine.record().candidate.as_ref().map(|c| c.attempts);
     world.run(10_000);
     assert_eq!(trials(&world), Some(1));
-    // Over after 85 s in all; the restart makes it a trial that proves nothing, and the next one begins.
+    // The trial ends after 85 s in total. The restart makes it inconclusive, so another one starts.
     world.run(35_000);
     assert_eq!(trials(&world), Some(2));
 }
@@ -279,14 +279,14 @@ fn a_document_whose_address_dies_is_taken_back_for_the_one_before_it() {
     let record = world.machine.record();
     assert_eq!((place_of(record.committed.number), world.machine.running()), (1, record.committed.place));
     assert_eq!(outcomes(&world).last(), Some(&(2, Outcome::Fallback, Some(Reason::LinkLost))));
-    // A start changes nothing about it, nor that the address is there again.
+    // Neither a restart nor the return of the broker address undoes the fallback.
     world.crash();
     world.broker = 1;
     world.run(30 * MINUTE);
     world.broker = 0;
     world.run(5 * MINUTE);
     assert_eq!(place_of(world.machine.record().committed.number), 1);
-    // It can be assigned anew.
+    // The document can be assigned again.
     (world.broker, world.link) = (1, true);
     world.run(65 * MINUTE);
     assert_eq!(place_of(world.machine.record().committed.number), 2, "what was taken back is looked at like any other");
@@ -304,7 +304,7 @@ fn the_time_without_a_link_is_remembered_and_looks_that_find_nothing_are_ever_ra
     world.run(7 * 24 * 60 * MINUTE);
     let looks = world.machine.record().looks;
     assert!((8..=12).contains(&looks), "{looks} looks in a week: after 1, 2, 4, 8, 16 hours and then each day");
-    // However rare they are: the own file's broker is found.
+    // Even with infrequent probes, the broker in the local configuration is found.
     (world.link, world.broker) = (true, 0);
     world.run(25 * 60 * MINUTE);
     assert_eq!(place_of(world.machine.record().committed.number), 1);

@@ -1,4 +1,4 @@
-//! Random histories, and every crash of every history.
+//! Tests trials with random histories and with a crash at every step of each history.
 
 use proptest::prelude::*;
 
@@ -11,18 +11,18 @@ const HOUR: Millis = 3_600_000;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A number relative to the newest: -2 to 3; the local file alone, or a document.
+    /// Offers a document (`None`: local configuration only) with a number from -2 to 3 relative to the newest.
     Offer(i8, Option<Document>),
     Reject(i8),
     Act(u8),
     Answer(u8),
     Run(Millis),
-    /// Nothing is done for so long.
+    /// Time passes without any action being performed.
     Stall(Millis),
     Link(bool),
     Broker(u8),
     Disk(DiskFault),
-    /// An answer never comes.
+    /// Drops a pending response.
     Lose(u8),
     Crash,
 }
@@ -40,7 +40,7 @@ fn offer() -> impl Strategy<Value = Step> {
     (-2..4i8, prop::option::weighted(0.9, document())).prop_map(|(n, d)| Step::Offer(n, d))
 }
 
-/// Time as it matters here: moments, parts of a confirm time, hours.
+/// Generates durations on the relevant scales: instants, fractions of the confirmation timeout, and hours.
 fn time() -> impl Strategy<Value = Millis> {
     prop_oneof![0..1_000u64, 1_000..20_000u64, 20_000..150_000u64, 100_000..2 * HOUR]
 }
@@ -64,7 +64,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..40)
 }
 
-/// Links and restarts alone, and a shell that works; the broker stays where it is.
+/// Generates steps whose only faults are link outages and restarts; the broker never moves.
 fn plain_steps() -> impl Strategy<Value = Vec<Step>> {
     let offer = offer().prop_map(|step| match step {
         Step::Offer(n, Some(document)) => Step::Offer(n, Some(Document { broker: 0, ..document })),
@@ -109,7 +109,7 @@ fn play(world: &mut World, step: &Step) {
         Step::Lose(n) => {
             if !world.answers.is_empty() {
                 let lost = usize::from(n) % world.answers.len();
-                // What is done to the disk is always answered, and so is what the shell itself sees.
+                // Only acknowledgments can be lost; disk results and local observations always arrive.
                 if matches!(world.answers[lost], Input::ProbeAcknowledged { .. } | Input::ReportAcknowledged { .. }) {
                     world.answers.remove(lost);
                 }
@@ -119,10 +119,10 @@ fn play(world: &mut World, step: &Step) {
     }
 }
 
-/// The link, the disk and the shell work from now on; the broker stays where it is.
+/// Clears all faults, leaves the broker in place, and checks the final state.
 fn ends_well(world: &mut World) {
     (world.link, world.fault) = (true, DiskFault::None);
-    // Two looks elsewhere, however many were in vain before.
+    // Long enough for two fallback probes, even at maximum backoff.
     world.run(60 * HOUR);
     let record = world.machine.record().clone();
     let decided = |r: &Record| (r.committed, r.settled, r.candidate.is_some(), r.reports.clone());
@@ -135,7 +135,7 @@ fn ends_well(world: &mut World) {
         "{committed:?} is kept, and the own file would reach Pulsar"
     );
     if let Some(candidate) = &record.candidate {
-        // Neither reaches Pulsar: they take turns.
+        // Neither configuration reaches Pulsar, so they alternate.
         assert!(!world.reachable(&committed), "{candidate:?} waits although the committed one is connected");
         let place = candidate.config.place;
         let works = document_of(&place).kind == Kind::Good && world.reachable(&place);
@@ -165,7 +165,8 @@ fn run_all(steps: &[Step], just: bool, crash_at: Option<(usize, bool)>) -> World
     world
 }
 
-/// `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture` is the long run (docs/fleet.md).
+/// Default number of cases. For a long run, use `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture`
+/// (docs/fleet.md).
 const CASES: u32 = 3000;
 
 #[test]
@@ -206,7 +207,7 @@ proptest! {
 }
 
 proptest! {
-    // Each history is played again for every durable step in it, before and after that step: a tenth of them is many.
+    // Each history is replayed with a crash before and after every durable step, so a tenth of the cases is enough.
     #![proptest_config(ProptestConfig { cases: cases(CASES) / 10, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     fn every_crash(steps in prop::collection::vec(prop_oneof![
@@ -226,7 +227,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: cases(CASES / 10), max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
-    /// The simplest of models: one after the other, with a link and a disk that work.
+    /// Baseline: documents arrive one at a time, with no link or disk faults.
     fn in_calm(documents in prop::collection::vec(document(), 1..8)) {
         played();
         let mut world = World::new(policy());
@@ -258,7 +259,7 @@ proptest! {
         }
     }
 
-    /// Beyond what a disk may do at a cut: the record or a slot is altered or gone.
+    /// Corrupts or deletes the record or a slot, which is worse than a power loss can cause.
     fn damage(
         steps in steps(), what in 0..4usize, at in any::<prop::sample::Index>(), then in steps(),
     ) {

@@ -1,4 +1,4 @@
-//! The trial under random histories, crashes at every step, and on a real disk.
+//! Tests configuration trials with random histories, crashes at every step, and a real disk.
 
 mod disk;
 mod examples;
@@ -8,12 +8,12 @@ mod world;
 
 use super::Number;
 
-/// The nth of all numbers in their order, some of them in each epoch; 0: none.
+/// Returns the nth assignment number, with four numbers per epoch. 0 means no assignment.
 fn nth(n: u64) -> Number {
     n.checked_sub(1).map_or(Number::default(), |n| Number::new(n / 4, 1 + n % 4))
 }
 
-/// Which of them it is.
+/// Returns the index of `number`; the inverse of [`nth`].
 fn place_of(number: Number) -> u64 {
     number.epoch * 4 + number.n
 }

@@ -1,4 +1,4 @@
-//! What must hold whatever happens, told from what leaves the machine and what reaches the disk.
+//! Checks the trial invariants, using only the state machine's outputs and disk writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +10,12 @@ use crate::downlink::trial::{
 #[derive(Default)]
 pub struct Oracle {
     assigned: BTreeMap<Number, Option<Digest>>,
-    /// The outcome that is durable, by number.
+    /// Durable outcomes by assignment number.
     pub decided: BTreeMap<Number, Outcome>,
-    /// Of which a probe was acknowledged while it ran.
+    /// Assignments that had a probe acknowledged while they were running.
     acknowledged: BTreeSet<Number>,
     acknowledged_reports: BTreeSet<u64>,
-    /// What the cloud has seen.
+    /// Reports that the cloud has received.
     pub seen: BTreeMap<u64, Report>,
     loads: BTreeMap<Number, u8>,
     started_on_trial: Option<Number>,
@@ -23,11 +23,11 @@ pub struct Oracle {
     /// The link went down while the candidate ran, or the process ended.
     pub disturbed: bool,
     pub crashes: u32,
-    /// The next record starts anew.
+    /// The record was lost, so the next one starts from scratch.
     is_damaged: bool,
-    /// The disk lost something, at some time.
+    /// The disk has lost data at some point in this history.
     was_damaged: bool,
-    /// Whether a good document may only be blamed after a disturbance.
+    /// Whether to assert that a good document is reverted only after a disturbance.
     pub is_just: bool,
 }
 
@@ -36,7 +36,7 @@ impl Oracle {
         self.assigned.insert(number, digest);
     }
 
-    /// What was decided before is not on disk any more.
+    /// Records that earlier decisions were lost from disk.
     pub fn damaged(&mut self) {
         self.decided.clear();
         self.seen.clear();
@@ -107,7 +107,7 @@ impl Oracle {
             }
             return;
         }
-        // What a lost link takes back was committed before, and the way back waits for nothing.
+        // A fallback after link loss returns to a previously committed configuration, without waiting for a disk write.
         let is_last_resort = *place == Place::Local || record.previous.is_some_and(|before| before.place == *place);
         assert!(*place == record.committed.place || is_last_resort, "{place:?} runs without a durable decision");
     }
@@ -166,7 +166,7 @@ impl Oracle {
             assert!(self.was_damaged, "the disk is blamed: {report:?}");
         }
         if report.outcome == Outcome::Fallback {
-            // It may run after all, later.
+            // The document may still run later.
             self.decided.remove(&report.number);
             return;
         }
@@ -186,7 +186,7 @@ impl Oracle {
         }
     }
 
-    /// Every outcome was seen by the cloud.
+    /// Asserts that the cloud received every outcome, except for up to `dropped`.
     pub fn all_was_told(&self, dropped: u64) {
         let told: BTreeSet<Number> = self.seen.values().map(|r| r.number).collect();
         let untold = self.decided.keys().filter(|n| !told.contains(n)).count() as u64;

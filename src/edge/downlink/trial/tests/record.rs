@@ -1,4 +1,4 @@
-//! The record's bytes.
+//! Tests the encoding of the trial record.
 
 use proptest::prelude::*;
 
@@ -58,7 +58,7 @@ proptest! {
     #[test]
     fn noise_never_panics(noise in prop::collection::vec(any::<u8>(), 0..200)) {
         prop_assert!(Record::decode(&noise).is_err());
-        // With a good checksum, as a program with an error might write it.
+        // Garbage with a valid checksum, as a buggy program might write.
         for version in [VERSION_1, VERSION_2, VERSION] {
             let mut bytes = [&MAGIC[..], &[version], &noise].concat();
             let crc = crc32fast::hash(&bytes);
@@ -95,7 +95,7 @@ fn a_detail_is_cut_between_characters() {
     assert_eq!(failure.detail, "€".repeat(85));
 }
 
-/// Written by version 1; every later version must read it, and writes the same while it has no epoch.
+/// Every later version must read this version 1 record, and write the same bytes while there is no epoch.
 #[test]
 fn the_golden_record_is_read() {
     let mut record = Record {

@@ -1,5 +1,5 @@
-//! A gateway around the machine: a disk that may fail, a link that comes and goes, brokers that move, documents of every
-//! kind, and a shell whose answers come late, in any order, or never.
+//! Simulates a gateway around the trial state machine: a failing disk, an unreliable link, moving brokers, documents of
+//! every kind, and responses that are late, reordered or lost.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,18 +9,18 @@ use crate::downlink::trial::{
     Action, Assigned, Digest, Found, Input, Machine, Millis, Place, Policy, Record, Slot, Stored,
 };
 
-/// What a document does to the gateway.
+/// The effect of a document on the gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It works while the broker is where it says.
+    /// Works as long as the broker is at the document's address.
     Good,
     NotConnected,
     NotAcknowledged,
     Unhealthy,
     NotApplied,
-    /// Applying it never ends.
+    /// Applying the document never finishes.
     Hangs,
-    /// Applying it ends the process.
+    /// Applying the document crashes the process.
     Crashes,
 }
 
@@ -36,11 +36,11 @@ impl Kind {
     ];
 }
 
-/// A document; 255 as kind is the local file alone.
+/// A simulated document. Kind 255 stands for the local configuration alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Document {
     pub kind: Kind,
-    /// Which of two places of the broker it names.
+    /// Index of the broker address (one of two) that the document uses.
     pub broker: u8,
     pub variant: u8,
 }
@@ -59,13 +59,13 @@ pub fn document_of(place: &Place) -> Document {
     place.digest().map_or(local, |d| Document { kind: Kind::ALL[usize::from(d[0])], broker: d[1], variant: d[2] })
 }
 
-/// What a disk that fails does.
+/// Failure mode of the simulated disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFault {
     None,
-    /// Nothing was written.
+    /// The write fails and changes nothing.
     Refuses,
-    /// It was written, and the answer is an error: the sync of the directory failed.
+    /// The data is written, but the directory sync fails and returns an error.
     WritesAndRefuses,
 }
 
@@ -103,21 +103,21 @@ pub struct World {
     pub link: bool,
     pub broker: u8,
     pub machine: Machine,
-    /// What the shell has still to do, in order.
+    /// Actions not yet performed, in order.
     pub actions: VecDeque<Action>,
-    /// What it has still to answer, in any order.
+    /// Responses not yet delivered; they may arrive in any order.
     pub answers: Vec<Input>,
     pub oracle: Oracle,
     pub newest_offer: u64,
-    /// By number; `None`: the document is not valid here.
+    /// Assignments by number. `None` marks a document that is invalid on this gateway.
     assigned: BTreeMap<u64, Option<Option<Digest>>>,
     /// Generation, place, applied, connected.
     running: Option<(u64, Place, bool, bool)>,
-    /// Whose settings the control link looks at: generation, place, connected.
+    /// The configuration that the control link is probing: generation, location, connected.
     looking: Option<(u64, Place, bool)>,
     /// Durable steps so far.
     pub durable_steps: usize,
-    /// The process ends at this durable step; true: after it, unanswered.
+    /// The durable step at which the process crashes. If true, it crashes after the write but before the response.
     pub crash_at: Option<(usize, bool)>,
 }
 
@@ -149,12 +149,12 @@ impl World {
         self.oracle.crashed();
         (self.running, self.looking) = (None, None);
         self.answers.clear();
-        // A clock of the process: it starts anew.
+        // The monotonic clock restarts with the process.
         self.now = 0;
         let (machine, actions) = Machine::start(self.policy, &self.disk.found(), self.now);
         (self.machine, self.actions) = (machine, actions.into());
         self.oracle.started(&self.disk.record(), self.machine.record());
-        // The inbox gives its newest message to everybody who comes.
+        // The inbox delivers its newest message to every new consumer.
         self.answers.extend(self.assigned.keys().next_back().map(|number| self.message(*number)));
     }
 
@@ -164,7 +164,7 @@ impl World {
         self.actions.extend(actions);
     }
 
-    /// The nth number; numbers may repeat and be old; a number always means the same document.
+    /// Offers the nth assignment. Numbers may repeat or be stale, but each always refers to the same document.
     pub fn offer(&mut self, number: u64, document: Option<Document>) {
         let digest = document.map(|d| d.digest());
         let digest = *self.assigned.entry(number).or_insert(Some(digest));
@@ -172,7 +172,7 @@ impl World {
         self.deliver(number);
     }
 
-    /// A number whose document is not valid here.
+    /// Offers an assignment whose document is invalid on this gateway.
     pub fn reject(&mut self, number: u64) {
         self.assigned.entry(number).or_insert(None);
         self.deliver(number);
@@ -190,7 +190,7 @@ impl World {
         digest.map_or_else(invalid, |digest| Input::Offered(Assigned { number, digest }))
     }
 
-    /// Does the shell's next action.
+    /// Performs the next pending action.
     pub fn act(&mut self) {
         let Some(action) = self.actions.pop_front() else { return };
         let connected = self.running.is_some_and(|r| r.3);
@@ -248,7 +248,7 @@ impl World {
         }
     }
 
-    /// Whether it was done; `None`: the process ended.
+    /// Performs a durable write and returns whether it succeeded, or `None` if the process crashed.
     fn durable(&mut self, write: impl FnOnce(&mut Disk)) -> Option<bool> {
         let step = self.durable_steps;
         self.durable_steps += 1;
@@ -299,7 +299,7 @@ impl World {
         self.link && document.broker == self.broker && document.kind != Kind::NotConnected
     }
 
-    /// The link's state as the running configuration finds it.
+    /// Updates the connection state for the running configuration.
     pub fn connect(&mut self) {
         if let Some((generation, place, connected)) = self.looking {
             let reachable = self.reachable(&place);
@@ -319,12 +319,12 @@ impl World {
         }
     }
 
-    /// Gives one of the answers that wait.
+    /// Delivers one pending response.
     pub fn answer(&mut self, which: usize) {
         if !self.answers.is_empty() {
             let is_link = |input: &Input| matches!(input, Input::Connected { .. } | Input::Disconnected { .. });
             let mut which = which % self.answers.len();
-            // What one task sees of the link comes in its order.
+            // Link events come from one task, so they stay in order.
             if is_link(&self.answers[which]) {
                 which = self.answers.iter().position(is_link).unwrap();
             }
@@ -333,7 +333,7 @@ impl World {
         }
     }
 
-    /// Everything works for so long, as far as the link, the broker and the disk let it.
+    /// Runs the gateway for `ms` under the current link, broker and disk conditions.
     pub fn run(&mut self, ms: Millis) {
         let mut left = ms;
         loop {

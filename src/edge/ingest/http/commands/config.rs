@@ -1,4 +1,5 @@
-//! A device's configuration: set by an operator, taken by the device when it is another one than it has.
+//! Serves `/v1/devices/{device}/config`: operators set a device's configuration, and the device fetches it when it
+//! changes.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -16,11 +17,12 @@ use crate::ingest::http::problem;
 use crate::ingest::identity::Identity;
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// Of a configuration whose sender named none.
+/// Content type reported for a configuration that was stored without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
 
-/// The configuration; 304 if it is the one of `If-None-Match`, 404 if there is none. With `?wait=` the answer comes when there is
-/// another one, or after that time.
+/// Responds with the configuration, with 304 if it matches `If-None-Match`, or with 404 if there is none.
+///
+/// With `?wait=`, waits up to that long for a different configuration.
 pub async fn get(
     shared: &Shared,
     who: &Identity,
@@ -53,11 +55,11 @@ pub async fn get(
 }
 
 fn none(device: &str) -> Refusal {
-    Refusal::new(Kind::NotFound, format!("device {device:?} has no configuration here; an operator sets it with PUT"))
+    Refusal::new(Kind::NotFound, format!("device {device:?} has no configuration; an operator can set one with PUT"))
 }
 
-/// Sets the configuration: 201 if there was none, else 200, also if it is the same as before. 412 if it is not the one that
-/// `If-Match` names.
+/// Sets the configuration. Responds with 201 for the first one, 412 if `If-Match` fails, and otherwise 200, even if
+/// nothing changed.
 pub async fn put(
     shared: &Shared,
     who: &Identity,
@@ -67,7 +69,7 @@ pub async fn put(
 ) -> Result<Response<Full<Bytes>>, Refusal> {
     let [] = query(head, [])?;
     if head.headers.contains_key(CONTENT_ENCODING) {
-        return Err(Refusal::new(Kind::UnsupportedMediaType, "a configuration is sent without Content-Encoding"));
+        return Err(Refusal::new(Kind::UnsupportedMediaType, "a configuration must be sent without Content-Encoding"));
     }
     let content_type = match head.headers.get(CONTENT_TYPE).map(HeaderValue::to_str) {
         None => None,
@@ -80,15 +82,15 @@ pub async fn put(
         }
     };
     let commands = &shared.gateway.commands;
-    // One more than is taken, so that too large is said in its own words.
+    // Allow one extra byte, so that the command queue reports an oversized payload with its more specific error.
     let payload = body_of(shared, who, body, commands.payload_bytes_max() + 1).await?;
     if payload.is_empty() {
         return Err(Refusal::new(
             Kind::BadRequest,
-            "an empty configuration cannot be told from none; DELETE removes it",
+            "an empty configuration is not allowed; use DELETE to remove the configuration",
         ));
     }
-    // A copy of its own size: what hyper has put it in may be larger.
+    // Copy the payload, because hyper's buffer may be much larger.
     let payload = Bytes::copy_from_slice(&payload);
     let (config, changed) =
         in_time(commands.configure(device, content_type, payload, |now| is_expected(&head.headers, now))).await?;
@@ -99,7 +101,7 @@ pub async fn put(
     Ok(response)
 }
 
-/// Removes the configuration; 412 as above.
+/// Removes the configuration. Responds with 412 if a precondition header fails.
 pub async fn delete(shared: &Shared, device: &str, head: &Parts) -> Result<Response<Full<Bytes>>, Refusal> {
     let expects = |now: &Config| is_expected(&head.headers, Some(now));
     if !in_time(shared.gateway.commands.unconfigure(device, expects)).await? {
@@ -111,20 +113,22 @@ pub async fn delete(shared: &Shared, device: &str, head: &Parts) -> Result<Respo
 }
 
 fn tag<B>(response: &mut Response<B>, config: &Config) {
-    // Digits, letters and a hyphen.
+    // The tag has only digits, letters and a hyphen, so it is always a valid header value.
     if let Ok(value) = HeaderValue::try_from(format!("\"{}\"", config.tag())) {
         response.headers_mut().insert(ETAG, value);
     }
 }
 
-/// Whether the configuration is what a request to change it says (RFC 9110 §13.1): among those of `If-Match`, and none of
-/// `If-None-Match`, whose `*` is for who sets the first one.
+/// Evaluates `If-Match` and `If-None-Match` against the current configuration (RFC 9110 §13.1).
+///
+/// `If-None-Match: *` passes only if the device has no configuration yet.
 fn is_expected(headers: &HeaderMap, now: Option<&Config>) -> bool {
     let is_among = |name| now.is_some_and(|config| is_known(config, &tags(headers, name)));
     (!headers.contains_key(IF_MATCH) || is_among(IF_MATCH)) && !is_among(IF_NONE_MATCH)
 }
 
-/// The tags that `header` names; `*` is any. All are compared weakly: a proxy that compresses an answer makes its tag a weak one.
+/// Returns the entity tags in `header` without their `W/` prefix. The comparison is weak, because a compressing proxy
+/// weakens tags.
 fn tags(headers: &HeaderMap, header: HeaderName) -> Vec<String> {
     let values = headers.get_all(header).into_iter().filter_map(|v| v.to_str().ok());
     let tags = values.flat_map(|v| v.split(',')).map(str::trim);

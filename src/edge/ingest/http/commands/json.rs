@@ -1,4 +1,4 @@
-//! Commands as JSON, in and out.
+//! Parses and renders the JSON representation of commands.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::ingest::refusal::{Kind, Refusal};
 use tidegate_common::event::Timestamp;
 use tidegate_config::units::parse_duration;
 
-/// What an operator sends.
+/// Request body with which an operator sends a command.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Document<'a> {
@@ -30,11 +30,12 @@ struct Document<'a> {
     expires_in: Option<String>,
 }
 
-/// Reads what the operator `sender` sends for `device`.
+/// Parses and validates a command that the operator `sender` sends to `device`.
 pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Refusal> {
     let document: Document<'_> = serde_json::from_str(json_text(body)?).map_err(|e| {
         let detail = format!(
-            "the body is not {{\"name\":…,\"data\":…}} (also taken: data_base64, datacontenttype, id, expires_in): {e}"
+            "the body is not {{\"name\":…,\"data\":…}} (optional fields: data_base64, datacontenttype, id, \
+             expires_in): {e}"
         );
         Refusal::new(Kind::MalformedBody, detail)
     })?;
@@ -45,7 +46,7 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Refus
     let expires_in = match document.expires_in.as_deref().map(parse_duration) {
         None => None,
         Some(Ok(time)) if time > Duration::ZERO => Some(time),
-        Some(Ok(_)) => return Err(wrong("expires_in: must be more than nothing".to_owned())),
+        Some(Ok(_)) => return Err(wrong("expires_in: must be greater than zero".to_owned())),
         Some(Err(e)) => return Err(wrong(format!("expires_in: {e}"))),
     };
     let mut content_type = document.datacontenttype;
@@ -59,8 +60,9 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Refus
     Ok(Request { device, id: document.id, name: document.name, content_type, payload, expires_in, sender })
 }
 
-/// As CloudEvents' JSON format §3.1 reads `data`: a string is the content itself if the content is not JSON; everything else
-/// is JSON, kept byte by byte.
+/// Extracts the payload from the `data` field (CloudEvents JSON format §3.1).
+///
+/// If the content type is not JSON, a string is the content itself. Any other value is JSON and is kept byte for byte.
 fn of_json(raw: &RawValue, content_type: &mut Option<String>) -> Result<Bytes, Refusal> {
     if content_type.as_deref().is_some_and(|t| !is_json(t)) && raw.get().starts_with('"') {
         let text: String =
@@ -71,10 +73,10 @@ fn of_json(raw: &RawValue, content_type: &mut Option<String>) -> Result<Bytes, R
     Ok(Bytes::copy_from_slice(raw.get().as_bytes()))
 }
 
-/// How a point in time is shown.
+/// Converts a point on the command queue's timeline to a wall-clock timestamp.
 pub type Show<'a> = &'a dyn Fn(Millis) -> Timestamp;
 
-/// A payload as it is shown.
+/// A command's payload as it appears in the `data` field.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Data<'a> {
@@ -111,7 +113,7 @@ struct Over<'a> {
     detail: Option<&'a RawValue>,
 }
 
-/// A command that waits.
+/// Renders a waiting command as JSON.
 pub fn waiting(show: Show<'_>, command: &Command) -> Vec<u8> {
     let text = std::str::from_utf8(&command.payload).ok();
     let says_json = command.content_type.as_deref().is_some_and(is_json);
@@ -148,7 +150,7 @@ fn over(show: Show<'_>, closed: &Closed) -> Vec<u8> {
     })
 }
 
-/// A command, wherever it is.
+/// Renders a waiting or finished command as JSON.
 pub fn state(show: Show<'_>, state: &State) -> Vec<u8> {
     match state {
         State::Waiting(command) => waiting(show, command),
@@ -204,7 +206,7 @@ mod tests {
             (r#"{"name":"n","data_base64":"%"}"#, "data_base64"),
             (r#"{"name":"n","id":"a/b"}"#, "a/b"),
             (r#"{"name":"n","expires_in":"soon"}"#, "soon"),
-            (r#"{"name":"n","expires_in":"0s"}"#, "more than nothing"),
+            (r#"{"name":"n","expires_in":"0s"}"#, "greater than zero"),
             (r#"{"name":"n","datacontenttype":"a\nb"}"#, "content type"),
         ] {
             let e = read(body).unwrap_err();

@@ -1,4 +1,4 @@
-//! What operators do: send a command, take it back.
+//! Handles the operator side of the command API: sending and canceling commands.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -14,10 +14,10 @@ use crate::ingest::http::problem;
 use crate::ingest::identity::Identity;
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// What a command's JSON has around its data.
+/// Allowance for the JSON fields of a command other than its data, in bytes.
 const AROUND_BYTES: u64 = 16 << 10;
 
-/// 201 with the place of the command; 200 if it was sent before.
+/// Stores a command. Responds with 201 and its `Location`, or with 200 if the same command was sent before.
 pub async fn post(
     shared: &Shared,
     who: &Identity,
@@ -28,7 +28,7 @@ pub async fn post(
     let [] = query(head, [])?;
     plain_json(head)?;
     let commands = &shared.gateway.commands;
-    // Escapes and base64 take at most twice the bytes, but for text full of control characters.
+    // JSON escapes and base64 at most double the size, except for text full of control characters.
     let body = body_of(shared, who, body, commands.payload_bytes_max() * 2 + AROUND_BYTES).await?;
     let added = in_time(commands.add(json::request(who.name(), device, &body)?)).await?;
     let (status, state) = match added {
@@ -49,7 +49,7 @@ pub async fn post(
 
 fn plain_json(head: &Parts) -> Result<(), Refusal> {
     if head.headers.contains_key(CONTENT_ENCODING) {
-        return Err(Refusal::new(Kind::UnsupportedMediaType, "a command is sent without Content-Encoding"));
+        return Err(Refusal::new(Kind::UnsupportedMediaType, "a command must be sent without Content-Encoding"));
     }
     let content_type = head.headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
     let essence = content_type.split(';').next().unwrap_or_default().trim();
@@ -59,17 +59,18 @@ fn plain_json(head: &Parts) -> Result<(), Refusal> {
     Err(Refusal::new(
         Kind::UnsupportedMediaType,
         format!(
-            "Content-Type {content_type:?} is not taken; a command is application/json (curl -H 'Content-Type: application/json')"
+            "Content-Type {content_type:?} is not supported; send commands as application/json (curl -H \
+             'Content-Type: application/json')"
         ),
     ))
 }
 
-/// Takes a command back: 200 with what became of it. 409 if it was over before.
+/// Cancels a command. Responds with 200 and its final state, or with 409 if it had already finished.
 pub async fn cancel(shared: &Shared, device: &str, id: &str) -> Result<Response<Full<Bytes>>, Refusal> {
     let commands = &shared.gateway.commands;
     let before = in_time(commands.state(device, id)).await?;
     if let Some(State::Closed(closed)) = before {
-        let detail = format!("command {id:?} is over already: {}", closed.outcome.status.text());
+        let detail = format!("command {id:?} has already finished: {}", closed.outcome.status.text());
         return Err(Refusal::new(Kind::CommandOver, detail));
     }
     match in_time(commands.cancel(device, id)).await? {

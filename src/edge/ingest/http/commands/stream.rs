@@ -1,7 +1,8 @@
-//! A device's commands as Server-Sent Events (WHATWG HTML §9.2): each one as it comes, until either side ends it.
+//! Streams a device's commands as Server-Sent Events (WHATWG HTML §9.2) until either side closes the connection.
 //!
-//! `id` is the command's id. With `Last-Event-ID` the stream goes on after that command; without, or if it is not known any
-//! more, it begins with everything that waits: a device that lost its memory must leave the header out.
+//! The event `id` is the command's ID. With `Last-Event-ID` the stream resumes after that command. If the header is
+//! missing or the ID is no longer known, the stream starts with all waiting commands. A device that has lost its state
+//! must therefore omit the header.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +23,13 @@ use crate::ingest::http::problem::Answer;
 use crate::ingest::identity::Identity;
 use crate::ingest::refusal::Refusal;
 
-/// The header with which a client that connects again says what it saw last.
+/// Header in which a reconnecting client names the last command that it received.
 pub const LAST_EVENT_ID: &str = "last-event-id";
 
-/// A comment is sent after this long without a command, so that both ends notice a dead connection.
+/// Idle time after which an SSE comment is sent, so that both sides detect a dead connection.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
-/// The head of the answer leaves with the first bytes: let the device know at once that it is on, and when to come back.
+/// First bytes of the stream. They flush the response headers and set the client's reconnection delay.
 const GREETING: &[u8] = b"retry: 2000\n: listening\n\n";
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -39,12 +40,12 @@ struct Listener {
     after: u64,
     greeted: bool,
     stopping: CancellationToken,
-    /// Whose right to listen it is.
+    /// The stream ends when this identity is revoked.
     identity: Identity,
     _place: Place,
 }
 
-/// Begins the stream after `place`.
+/// Opens an event stream of the commands whose sequence number is greater than `place`.
 pub fn open(shared: &Arc<Shared>, who: &Identity, device: &str, place: u64) -> Result<Answer, Refusal> {
     let commands = shared.gateway.commands.clone();
     let listener = Listener {
@@ -59,7 +60,7 @@ pub fn open(shared: &Arc<Shared>, who: &Identity, device: &str, place: u64) -> R
     let body = UnsyncBoxBody::new(StreamBody::new(frames(listener)));
     let mut response = fresh(Response::new(Either::Right(body)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    // nginx keeps back what is less than some kilobytes: an hour of heartbeats, and the commands among them.
+    // By default nginx buffers several kilobytes, which would delay commands by up to an hour of heartbeats.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
 }
@@ -72,7 +73,7 @@ fn frames(listener: Listener) -> impl Stream<Item = Result<Frame<Bytes>, Failure
 }
 
 impl Listener {
-    /// What to write next; `None`: the end, after which the device connects again.
+    /// Waits for the next chunk to send. `None` ends the stream, after which the device reconnects.
     async fn next(&mut self) -> Option<Bytes> {
         if !std::mem::replace(&mut self.greeted, true) {
             return Some(Bytes::from_static(GREETING));
@@ -81,7 +82,7 @@ impl Listener {
             if self.stopping.is_cancelled() || self.identity.is_revoked() {
                 return None;
             }
-            // One at a time: the next is fetched when the device has taken this one off the wire.
+            // Fetch one command at a time, so that the next is read only after the device has received this one.
             let next = self.commands.waiting(self.watch.device(), self.after, 1);
             if let Some(command) = in_time(next).await.ok()?.first() {
                 self.after = command.seq;
@@ -99,7 +100,8 @@ impl Listener {
     }
 }
 
-/// Line breaks in JSON are only ever between its parts, where a space means the same.
+/// Formats a command as an SSE event. Line breaks become spaces, which is safe because JSON allows them only between
+/// tokens.
 fn event(id: &str, json: &[u8]) -> Bytes {
     let mut out = format!("id: {id}\nevent: command\ndata: ").into_bytes();
     out.extend(json.iter().map(|b| if matches!(b, b'\n' | b'\r') { b' ' } else { *b }));

@@ -1,4 +1,4 @@
-//! What devices do: take their commands in a long poll, look at one, answer it.
+//! Handles the device side of the command API: fetching commands, querying their state and reporting results.
 
 use std::sync::Arc;
 
@@ -17,10 +17,12 @@ use crate::ingest::http::problem::{self, Answer};
 use crate::ingest::identity::Identity;
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// Most bytes of payload in the answer to one poll, but always one command; the rest comes with the next.
+/// Maximum payload bytes in one poll response. At least one command is always returned, and the next poll gets the
+/// rest.
 const POLL_BYTES_MAX: usize = 256 << 10;
 
-/// Server-Sent Events, or, for who accepts only JSON or says how long to wait, what waits now or comes within that time.
+/// Delivers a device's commands as Server-Sent Events, or by long poll if the client accepts only JSON or passes
+/// `?wait=`.
 pub async fn all(shared: &Arc<Shared>, who: &Identity, device: &str, head: &Parts) -> Result<Answer, Refusal> {
     let [wait, after] = query(head, ["wait", "after"])?;
     let header = |name| head.headers.get(name).and_then(|v: &HeaderValue| v.to_str().ok());
@@ -50,7 +52,7 @@ pub async fn all(shared: &Arc<Shared>, who: &Identity, device: &str, head: &Part
     Ok(whole(fresh(problem::whole(StatusCode::OK, "application/json", body))))
 }
 
-/// Where a command is; with `?wait=` the answer comes when it is over, or after that time.
+/// Responds with the state of a command. With `?wait=`, waits up to that long for it to finish.
 pub async fn one(
     shared: &Shared,
     who: &Identity,
@@ -75,7 +77,9 @@ pub async fn one(
     Ok(fresh(problem::whole(StatusCode::OK, "application/json", json::state(&|at| commands.show(at), &state))))
 }
 
-/// The device's answer: 200 once it is on its way to Pulsar. Repeated, it is answered the same; another one gets 409.
+/// Stores a device's result for a command, and responds with 200 once it is in the outbox.
+///
+/// Repeating the same status gives 200 again. A different status gives 409.
 pub async fn result(
     shared: &Shared,
     who: &Identity,
@@ -90,15 +94,15 @@ pub async fn result(
         Answered::Before(closed) => closed.outcome.status,
     };
     if status != outcome.status {
-        let detail = format!("command {id:?} was answered before, with {:?}", status.text());
+        let detail = format!("command {id:?} already has the result {:?}", status.text());
         return Err(Refusal::new(Kind::CommandOver, detail));
     }
-    // An id needs no escapes.
+    // Command IDs need no JSON escaping.
     let text = format!("{{\"id\":\"{id}\",\"state\":\"{}\"}}\n", status.text());
     Ok(problem::whole(StatusCode::OK, "application/json", text))
 }
 
-/// Not to be kept by anybody on the way.
+/// Adds `Cache-Control: no-store` to the response.
 pub fn fresh<B>(mut response: Response<B>) -> Response<B> {
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response

@@ -1,4 +1,4 @@
-//! What a program asks of its sidecar before it begins.
+//! Serves Dapr's health and metadata calls, which apps make before they start using the sidecar.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -9,11 +9,11 @@ use super::{Call, Fault, done};
 use crate::ingest::http::{Shared, pages, problem};
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// Names that programs use when nobody tells them others: Dapr's own examples.
+/// Default component names, taken from Dapr's examples.
 const PUBSUB: &str = "pubsub";
 const STORE: &str = "statestore";
 
-/// `GET /v1.0/healthz`: events are taken.
+/// Handles `GET /v1.0/healthz`, which succeeds while the gateway accepts events.
 pub fn health(shared: &Shared) -> Result<Response<Full<Bytes>>, Fault> {
     match pages::not_ready(shared) {
         None => Ok(done()),
@@ -21,9 +21,9 @@ pub fn health(shared: &Shared) -> Result<Response<Full<Bytes>>, Fault> {
     }
 }
 
-/// `GET /v1.0/healthz/outbound`: the components are there, both of them.
+/// Handles `GET /v1.0/healthz/outbound`, which succeeds while both pub/sub and the state store work.
 pub fn outbound(shared: &Shared) -> Result<Response<Full<Bytes>>, Fault> {
-    let journal = || shared.gateway.state.trouble().map(|reason| format!("the journal of the state fails: {reason}"));
+    let journal = || shared.gateway.state.trouble().map(|reason| format!("the journal of the state store is failing: {reason}"));
     match pages::not_ready(shared).or_else(journal) {
         None => Ok(done()),
         Some(reason) => {
@@ -55,7 +55,7 @@ struct Extended<'a> {
     node: &'a str,
 }
 
-/// `GET /v1.0/metadata`. Where every name is taken, the usual ones are shown.
+/// Handles `GET /v1.0/metadata`. If any component name is accepted, lists Dapr's default names.
 pub fn metadata(call: &Call<'_>) -> Response<Full<Bytes>> {
     let gateway = &call.shared.gateway;
     let names = |known: &[String], usual: &str| if known.is_empty() { vec![usual.to_owned()] } else { known.to_vec() };

@@ -1,13 +1,15 @@
-//! Dapr's HTTP calls, for programs that were written for a sidecar: publish and state. docs/dapr.md has them all.
+//! Serves Dapr's publish and state HTTP APIs, for apps written against a Dapr sidecar. docs/dapr.md describes all
+//! calls.
 //!
 //! ```text
-//! POST, PUT   /v1.0/publish/{pubsub}/{topic…}                an event → 204 once it is on disk
-//! POST, PUT   /v1.0-alpha1/publish/bulk/{pubsub}/{topic…}    several; also below /v1.0
-//! POST, PUT   /v1.0/state/{store}                            saves keys; …/bulk reads some, …/transaction does several things at once
+//! POST, PUT   /v1.0/publish/{pubsub}/{topic…}                one event → 204 once it is on disk
+//! POST, PUT   /v1.0-alpha1/publish/bulk/{pubsub}/{topic…}    several events; also under /v1.0
+//! POST, PUT   /v1.0/state/{store}                            saves keys; …/bulk reads keys, …/transaction writes atomically
 //! GET, DELETE /v1.0/state/{store}/{key}
 //! GET         /v1.0/healthz, /v1.0/healthz/outbound, /v1.0/metadata
 //! ```
-//! Refusals are those of every other way in, in Dapr's form: `{"errorCode":…,"message":…}`.
+//!
+//! Rejections are the same as for other requests, but use Dapr's format: `{"errorCode":…,"message":…}`.
 
 mod about;
 mod publish;
@@ -33,13 +35,12 @@ use super::problem::{self, Answer};
 use crate::ingest::identity::Identity;
 use crate::ingest::refusal::{Kind, Refusal};
 
-/// What all of these paths begin with: `/v1.0/`, `/v1.0-alpha1/`, `/v1.0-beta1/`.
+/// Common prefix of Dapr's paths: `/v1.0/`, `/v1.0-alpha1/` and `/v1.0-beta1/`.
 const PREFIX: &str = "/v1.0";
 
-/// The header with Dapr's API token.
 const API_TOKEN: &str = "dapr-api-token";
 
-/// What a call is about; names are decoded.
+/// The Dapr call that a request addresses, with percent-decoded names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Target {
     Publish { pubsub: String, topic: String },
@@ -55,7 +56,7 @@ enum Target {
 }
 
 impl Target {
-    /// `Ok(None)`: a call that Dapr may have and Tidegate has not.
+    /// Parses a request's method and path. Returns `Ok(None)` for a call that Tidegate does not implement.
     fn of(method: &Method, path: &str) -> Result<Option<Self>, Refusal> {
         let Some((version, rest)) = path.strip_prefix(PREFIX).and_then(|rest| rest.split_once('/')) else {
             return Ok(None);
@@ -92,7 +93,7 @@ impl Target {
     }
 }
 
-/// A component's name, and all that follows it.
+/// Splits a path into the component name and the remainder, and percent-decodes both.
 fn named(rest: &str) -> Result<(String, String), Refusal> {
     let (name, rest) = rest.split_once('/').unwrap_or((rest, ""));
     let decode = |text: &str| {
@@ -102,16 +103,15 @@ fn named(rest: &str) -> Result<(String, String), Refusal> {
     Ok((decode(name)?, decode(rest)?))
 }
 
-/// Whether a request to `path` is for this file.
 pub fn wanted(path: &str) -> bool {
     path.strip_prefix(PREFIX).is_some_and(|rest| rest.starts_with(['/', '-']))
 }
 
-/// Why a call was not done: a code of Dapr's, and the reason.
+/// A failed Dapr call: the rejection and the Dapr error code to report it with.
 struct Fault {
     code: &'static str,
     refusal: Refusal,
-    /// Of a bulk publish: the entries that are not stored.
+    /// The entries of a bulk publish that were not stored.
     failed: Vec<publish::Failed>,
 }
 
@@ -120,13 +120,13 @@ impl Fault {
         Self { code, refusal, failed: Vec::new() }
     }
 
-    /// For `map_err`.
+    /// Returns a closure for `map_err` that attaches `code` to a rejection.
     fn coded(code: &'static str) -> impl Fn(Refusal) -> Self {
         move |refusal| Self::new(code, refusal)
     }
 }
 
-/// What does not depend on the call.
+/// Chooses a generic Dapr error code from the kind of rejection.
 impl From<Refusal> for Fault {
     fn from(refusal: Refusal) -> Self {
         let code = match refusal.kind {
@@ -151,18 +151,18 @@ struct Document<'a> {
     failed_entries: &'a [publish::Failed],
 }
 
-/// Answers a request whose path is [`wanted`]. `true`: a part of the body was left on the wire.
+/// Handles a request for a Dapr path. The returned flag is `true` if part of the body was left unread.
 pub async fn serve(shared: &Shared, caller: &Caller, request: Request<Incoming>) -> (Answer, bool) {
     let (mut head, mut body) = request.into_parts();
     show_token(&mut head.headers);
     let mut taken = false;
     let answered = answer(shared, caller, &head, (&mut body, &mut taken)).await;
-    // A chunked body never says that it has ended.
+    // `is_end_stream` is never true for a chunked body, so it cannot decide this alone.
     let body_left = !taken && !body.is_end_stream();
     let response = answered.unwrap_or_else(|Fault { code, refusal, failed }| {
         shared.counters.refused(refusal.kind);
-        tracing::debug!(path = head.uri.path(), status = refusal.kind.facts().status, code, %refusal, "refused");
-        // Its status and headers hold here, too.
+        tracing::debug!(path = head.uri.path(), status = refusal.kind.facts().status, code, %refusal, "rejected a Dapr call");
+        // Reuse the status and headers of the problem document.
         let (mut head, _) = problem::answer(&refusal).into_parts();
         head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let document = Document { error_code: code, message: &refusal.detail, failed_entries: &failed };
@@ -171,7 +171,7 @@ pub async fn serve(shared: &Shared, caller: &Caller, request: Request<Incoming>)
     (response.map(Either::Left), body_left)
 }
 
-/// Dapr's API token is a credential like any other: a bearer token.
+/// Copies the `dapr-api-token` header into `Authorization` as a bearer token, unless that header is already set.
 fn show_token(headers: &mut HeaderMap) {
     if headers.contains_key(AUTHORIZATION) {
         return;
@@ -190,13 +190,13 @@ async fn answer(
 ) -> Result<Response<Full<Bytes>>, Fault> {
     let Some(target) = Target::of(&head.method, head.uri.path())? else { return Err(not_there(head.uri.path())) };
     let (post, get) = (matches!(head.method, Method::POST | Method::PUT), head.method == Method::GET);
-    // Whether it lives, everybody may know.
+    // Health checks need no authentication.
     match target {
         Target::Health if get => return about::health(shared),
         Target::OutboundHealth if get => return about::outbound(shared),
         _ => {}
     }
-    // Any content type is taken here, so browsers ask nobody before they send it.
+    // These calls accept any content type, so a browser can send them without a CORS preflight.
     browser::check(&head.headers)?;
     let who = caller.identify(&shared.gateway.gate, &head.headers).await?;
     let mut call = Call { shared, who, head, body, taken };
@@ -211,7 +211,7 @@ async fn answer(
         Target::Query if post => Err(state::no_queries()),
         Target::Metadata if get => Ok(about::metadata(&call)),
         other => {
-            let detail = format!("this path takes {}", other.allowed());
+            let detail = format!("this path supports only {}", other.allowed());
             Err(Fault::new("ERR_BAD_REQUEST", Refusal::new(Kind::MethodNotAllowed, detail)))
         }
     }
@@ -219,24 +219,24 @@ async fn answer(
 
 fn not_there(path: &str) -> Fault {
     let detail = format!(
-        "{path:?} is not here: of Dapr's calls Tidegate has publish, state, healthz and metadata; service invocation, \
-         subscriptions, bindings, secrets, actors and the rest need a Dapr sidecar"
+        "{path:?} is not supported, Tidegate implements only Dapr's publish, state, healthz and metadata calls; \
+         service invocation, subscriptions, bindings, secrets, actors and the rest need a Dapr sidecar"
     );
     Refusal::new(Kind::NotSupported, detail).into()
 }
 
-/// One call of somebody who may come in.
+/// An authenticated Dapr request.
 struct Call<'a> {
     shared: &'a Shared,
     who: Identity,
     head: &'a Parts,
     body: &'a mut Incoming,
-    /// The whole body is off the wire.
+    /// Set once the whole body has been read.
     taken: &'a mut bool,
 }
 
 impl Call<'_> {
-    /// What Dapr calls the app id: the name of the credential; without one the gateway's.
+    /// Returns the Dapr app ID: the authenticated name, or the node ID for an anonymous client.
     fn app(&self) -> &str {
         if self.who.name().is_empty() { &self.shared.gateway.node } else { self.who.name() }
     }
@@ -245,10 +245,10 @@ impl Call<'_> {
         self.head.uri.query().unwrap_or_default()
     }
 
-    /// The body, within the limits of every other one.
+    /// Reads the body, with the same size, time and memory limits as for event POSTs.
     async fn take_body(&mut self) -> Result<(Bytes, Lease), Refusal> {
         if Encoding::of(&self.head.headers)?.is_some() {
-            let detail = "Dapr's calls take bodies as they are; leave Content-Encoding out";
+            let detail = "Dapr calls do not support compressed bodies; omit Content-Encoding";
             return Err(Refusal::new(Kind::UnsupportedEncoding, detail));
         }
         let http = self.shared.gateway.http.now();
@@ -259,7 +259,7 @@ impl Call<'_> {
         Ok((body, lease))
     }
 
-    /// Reads `body`: here, or on a thread that may block if it is large.
+    /// Parses `body` with `read`, on a blocking thread if the body is large.
     async fn parse<T: Send + 'static>(
         &self,
         body: &Bytes,
@@ -273,7 +273,7 @@ impl Call<'_> {
     }
 }
 
-/// That `name` is one of those that the configuration has under `key`; with none all are.
+/// Returns `true` if `name` is a configured component. An empty `known` list allows any non-empty name.
 fn is_known(known: &[String], name: &str) -> bool {
     !name.is_empty() && (known.is_empty() || known.iter().any(|known| known == name))
 }

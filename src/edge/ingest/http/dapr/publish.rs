@@ -1,4 +1,4 @@
-//! Publishing: each body becomes an event that goes the way of all others, and 204 means that it is on disk.
+//! Handles Dapr's publish calls. Each body becomes an ordinary event, and 204 means that it is on disk.
 
 use std::time::Instant;
 
@@ -20,12 +20,12 @@ use crate::ingest::refusal::{Kind, Refusal};
 use crate::ingest::trace;
 use tidegate_common::event::{Event, Timestamp};
 
-/// An entry of a bulk publish that is not stored.
+/// An entry of a bulk publish that was not stored.
 #[derive(Clone, Debug, Serialize)]
 pub struct Failed {
     #[serde(rename = "entryId")]
     id: String,
-    /// The same again: what Dapr's JavaScript SDK looks for. Without it, it takes the entry for published.
+    /// The same ID in the spelling of Dapr's JavaScript SDK, which otherwise treats the entry as published.
     #[serde(rename = "entryID")]
     id_for_javascript: String,
     error: String,
@@ -37,7 +37,7 @@ impl Failed {
     }
 }
 
-/// `POST /v1.0/publish/{pubsub}/{topic}`
+/// Handles `POST /v1.0/publish/{pubsub}/{topic}`.
 pub async fn one(call: &mut Call<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, Fault> {
     let about = about(call, pubsub, topic)?;
     let (metadata, lane) = (Metadata::of_query(call.query()), about.mapped.lane.clone());
@@ -53,7 +53,8 @@ pub async fn one(call: &mut Call<'_>, pubsub: String, topic: String) -> Result<R
     Ok(done())
 }
 
-/// `POST /v1.0-alpha1/publish/bulk/{pubsub}/{topic}`: each lane's events are all stored or none, and what is not is named.
+/// Handles `POST /v1.0-alpha1/publish/bulk/{pubsub}/{topic}`. Each lane's events are stored atomically, and the
+/// response lists the failed entries.
 pub async fn many(call: &mut Call<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, Fault> {
     let about = about(call, pubsub, topic)?;
     let (metadata, lane) = (Metadata::of_query(call.query()), about.mapped.lane.clone());
@@ -87,7 +88,7 @@ pub async fn many(call: &mut Call<'_>, pubsub: String, topic: String) -> Result<
             }
         }
     }
-    // The body is held until all of its events are on disk.
+    // Keep the body's memory reserved until all of its events are on disk.
     let _lease = lease;
     for (lane, ids, events) in lanes {
         let lease = call.shared.budget.lease_of(&call.who.sender());
@@ -102,11 +103,12 @@ pub async fn many(call: &mut Call<'_>, pubsub: String, topic: String) -> Result<
     }
 }
 
-/// What is the same for all events of the call, if there is such a component and its topic is open.
+/// Checks that the component exists and the topic may be published, and returns the values shared by all events of the
+/// call.
 fn about(call: &Call<'_>, pubsub: String, topic: String) -> Result<envelope::Call, Fault> {
     let gateway = &call.shared.gateway;
     if !is_known(&gateway.http.now().dapr_pubsubs, &pubsub) {
-        let detail = format!("pubsub {pubsub} is not found; http.dapr_pubsubs names those that there are");
+        let detail = format!("pubsub {pubsub} is not found; use a name from http.dapr_pubsubs");
         return Err(Fault::new("ERR_PUBSUB_NOT_FOUND", Refusal::new(Kind::NotFound, detail)));
     }
     if topic.is_empty() {
@@ -115,7 +117,7 @@ fn about(call: &Call<'_>, pubsub: String, topic: String) -> Result<envelope::Cal
     }
     let sender = Sender { device: call.who.name(), client: call.app() };
     let Some(mapped) = gateway.upstream.rules().mapper().dapr(&pubsub, &topic, sender) else {
-        let detail = format!("topic {topic} is not allowed for app id {}: a [[mapping]] keeps it here", call.app());
+        let detail = format!("topic {topic} is not allowed for app id {}: a [[mapping]] keeps the topic local", call.app());
         return Err(Fault::new("ERR_PUBSUB_FORBIDDEN", Refusal::new(Kind::Forbidden, detail)));
     };
     Ok(envelope::Call {
@@ -128,7 +130,7 @@ fn about(call: &Call<'_>, pubsub: String, topic: String) -> Result<envelope::Cal
     })
 }
 
-/// The way of all events: identity, quotas, lane, models, disk.
+/// Passes events through the normal ingest path: permissions, quotas, routing, scoring and the outbox.
 async fn store(call: &Call<'_>, events: Vec<Event>, lease: Lease, lane: Option<&str>) -> Result<(), Refusal> {
     let places = if events.len() > 1 { Places::Indexes } else { Places::Single };
     let came = Came { begun: Instant::now(), trace: trace::of_headers(&call.head.headers) };

@@ -1,4 +1,4 @@
-//! State: keys of the program that calls, in one of its stores.
+//! Handles Dapr's state calls. Keys are scoped to the calling app and the named store.
 
 use std::future::Future;
 
@@ -21,20 +21,20 @@ use tidegate_storage::journal::{AppendError, JournalError};
 use tidegate_storage::state::core::Refused;
 use tidegate_storage::state::{Held, StateError, Write};
 
-/// Header with the time at which a value expires.
+/// Response header that carries a value's expiry time.
 const EXPIRES: HeaderName = HeaderName::from_static("metadata.ttlexpiretime");
 
-/// `POST /v1.0/state/{store}`
+/// Handles `POST /v1.0/state/{store}`, which saves keys.
 pub async fn save(call: &mut Call<'_>, store: String) -> Result<Response<Full<Bytes>>, Fault> {
     write_body(call, store, requests::save, "ERR_STATE_SAVE").await
 }
 
-/// `POST /v1.0/state/{store}/transaction`
+/// Handles `POST /v1.0/state/{store}/transaction`, which applies several writes atomically.
 pub async fn transaction(call: &mut Call<'_>, store: String) -> Result<Response<Full<Bytes>>, Fault> {
     write_body(call, store, requests::transaction, "ERR_STATE_TRANSACTION").await
 }
 
-/// Makes writes of a body.
+/// A function that parses a request body into state writes.
 type Reading = fn(&Space, &Metadata, &[u8]) -> Result<Vec<Write>, Refusal>;
 
 async fn write_body(
@@ -50,7 +50,7 @@ async fn write_body(
     Ok(done())
 }
 
-/// `DELETE /v1.0/state/{store}/{key}`
+/// Handles `DELETE /v1.0/state/{store}/{key}`, conditional on `If-Match` if present.
 pub async fn delete(call: &Call<'_>, store: String, key: &str) -> Result<Response<Full<Bytes>>, Fault> {
     let space = space(call, store)?;
     let etag = call.head.headers.get(IF_MATCH).map(|etag| String::from_utf8_lossy(etag.as_bytes()));
@@ -59,7 +59,7 @@ pub async fn delete(call: &Call<'_>, store: String, key: &str) -> Result<Respons
     Ok(done())
 }
 
-/// `GET /v1.0/state/{store}/{key}`
+/// Handles `GET /v1.0/state/{store}/{key}`. Responds with 204 if the key does not exist.
 pub async fn read(call: &Call<'_>, store: String, key: &str) -> Result<Response<Full<Bytes>>, Fault> {
     let key = space(call, store)?.key(key).map_err(malformed)?;
     let found = in_time(call.shared.gateway.state.read(&[key])).await.map_err(Fault::coded("ERR_STATE_GET"))?;
@@ -89,7 +89,8 @@ struct Expiry {
     ttl_expire_time: String,
 }
 
-/// `POST /v1.0/state/{store}/bulk`. The answer counts into `http.max_memory` until it is sent: a short request can ask for much.
+/// Handles `POST /v1.0/state/{store}/bulk`. The response counts toward `http.max_memory` until it is sent, because a
+/// short request can read a lot of data.
 pub async fn read_many(call: &mut Call<'_>, store: String) -> Result<Response<Full<Bytes>>, Fault> {
     const CODE: &str = "ERR_STATE_BULK_GET";
     let space = space(call, store)?;
@@ -103,7 +104,7 @@ pub async fn read_many(call: &mut Call<'_>, store: String) -> Result<Response<Fu
     for (key, held) in keys.iter().zip(&values) {
         let data = held.as_ref().map(|held| serde_json::from_slice(&held.bytes)).transpose();
         let broken =
-            |e| Refusal::new(Kind::Internal, format!("the value of {:?} is not what was saved: {e}", key.name));
+            |e| Refusal::new(Kind::Internal, format!("the stored value of key {:?} is not valid JSON: {e}", key.name));
         let expires = held.as_ref().and_then(|held| held.expires);
         found.push(Found {
             key: &key.name,
@@ -116,10 +117,10 @@ pub async fn read_many(call: &mut Call<'_>, store: String) -> Result<Response<Fu
     Ok(problem::whole(StatusCode::OK, "application/json", Bytes::from_owner(sent)))
 }
 
-/// What each key of an answer has besides its name and value, at most.
+/// Upper bound on the JSON overhead per key in a bulk response, in bytes, excluding name and value.
 const FOUND_BYTES: usize = 160;
 
-/// An answer that holds its share of the memory until it is gone.
+/// A response body that keeps its memory reservation until it is dropped.
 struct Leased {
     bytes: Vec<u8>,
     _lease: Lease,
@@ -131,7 +132,7 @@ impl AsRef<[u8]> for Leased {
     }
 }
 
-/// What a query is told.
+/// Returns the error for Dapr's state query API, which is not supported.
 pub fn no_queries() -> Fault {
     let detail = "state store does not support querying; read keys by their names";
     Fault::new("ERR_STATE_STORE_NOT_SUPPORTED", Refusal::new(Kind::NotSupported, detail))
@@ -139,13 +140,13 @@ pub fn no_queries() -> Fault {
 
 fn space(call: &Call<'_>, store: String) -> Result<Space, Fault> {
     if !is_known(call.shared.gateway.state.stores(), &store) {
-        let detail = format!("state store {store} is not found; state.stores names those that there are");
+        let detail = format!("state store {store} is not found; use a name from state.stores");
         return Err(Fault::new("ERR_STATE_STORE_NOT_FOUND", Refusal::new(Kind::BadRequest, detail)));
     }
     Ok(Space { app: call.app().into(), store: store.into() })
 }
 
-/// A write counts as one event of its sender, so that quotas hold for it, too.
+/// Applies `writes` to the state store. The call counts as one event against the sender's quota.
 async fn write(call: &Call<'_>, writes: Vec<Write>, bytes: usize) -> Result<(), Refusal> {
     admit(call.shared, &call.who, 1, bytes)?;
     in_time(call.shared.gateway.state.write(writes)).await
@@ -156,7 +157,7 @@ async fn in_time<T>(work: impl Future<Output = Result<T, StateError>>) -> Result
         Ok(result) => result.map_err(|e| refusal(&e)),
         Err(_) => Err(Refusal::new(
             Kind::DiskSlow,
-            format!("the disk did not confirm within {} s; read before you write again", COMMIT_TIMEOUT.as_secs()),
+            format!("the disk write did not finish within {} s; read the current value before writing again", COMMIT_TIMEOUT.as_secs()),
         )),
     }
 }

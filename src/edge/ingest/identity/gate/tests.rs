@@ -1,4 +1,4 @@
-//! What changes while somebody is being judged, and what a signed token gives.
+//! Tests configuration changes during authentication, and the rights that a signed token grants.
 
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use rcgen::{CertificateParams, DnType, KeyPair};
@@ -40,7 +40,7 @@ fn shown<'a>(user: &'a str, password: &'a str) -> Presented<'a> {
     Presented { peer, certificate: None, user: Some(user), secret, bearer: None, foreign_page: false }
 }
 
-/// Another file is in force; those that changed are revoked.
+/// Replaces the devices file and revokes the devices that changed.
 fn change(gate: &Gate, devices: Vec<Device>) {
     let mut state = gate.0.state.write().unwrap();
     let (directory, over) = state.directory.next(file(devices));
@@ -49,7 +49,7 @@ fn change(gate: &Gate, devices: Vec<Device>) {
     over.iter().for_each(|listed| listed.revoke());
 }
 
-/// The first is judged up to its password, which another thread looks at; then the second changes the file.
+/// Authenticates device "a" and replaces the devices file while another thread verifies the password.
 async fn while_it_is_judged(gate: &Gate, password: &str, devices: Vec<Device>) -> Result<Identity, Denied> {
     tokio::join!(gate.identify(shown("a", password)), async { change(gate, devices) }).0
 }
@@ -74,7 +74,7 @@ async fn a_device_that_changes_meanwhile_is_judged_by_the_new_file() {
         let gate = gate(vec![a.clone()]);
         assert_eq!(while_it_is_judged(&gate, "right", after).await.unwrap_err(), denied);
     }
-    // With other rights: let in, with those.
+    // If only the rights changed, the device is admitted with the new rights.
     let gate = gate(vec![a.clone()]);
     let may = Device { publish: Some(["site/#".to_owned()].into()), ..a };
     let identity = while_it_is_judged(&gate, "right", vec![may]).await.unwrap();
@@ -104,15 +104,15 @@ async fn when_the_terms_change_whoever_is_in_comes_again_and_is_judged_by_the_ne
     assert!(before.is_revoked() && before.revoked().is_cancelled());
     assert_eq!(gate.identify(nobody).await.unwrap_err(), Denied::NoCredential);
     terms.mode = Some(IdentityMode::Open);
-    terms.total_events = 1;
+    terms.total_events_per_second = 1;
     gate.set(&terms).unwrap();
     let after = gate.identify(nobody).await.unwrap();
     assert!(after.is_metered() && !after.is_revoked() && before.is_revoked());
-    // A file that is not there changes nothing.
+    // A missing file leaves the settings unchanged.
     terms.devices_file = Some("/nowhere/devices.toml".into());
     assert!(Gate::check(&terms).is_err() && gate.set(&terms).is_err());
     assert!(!after.is_revoked());
-    // Files are looked at as the terms name them now.
+    // The watcher follows the files named in the current settings.
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("devices.toml");
     std::fs::write(&file, "").unwrap();
@@ -121,7 +121,8 @@ async fn when_the_terms_change_whoever_is_in_comes_again_and_is_judged_by_the_ne
     assert!(after.is_revoked() && gate.identify(nobody).await.is_ok());
 }
 
-/// Nobody has written that the gateway is open: it listens on this machine alone, where a proxy may pass on the whole world.
+/// The gateway was not explicitly configured as open. It listens on loopback only, but a proxy may forward traffic from
+/// anywhere.
 #[tokio::test]
 async fn where_no_mode_is_set_anybody_is_a_device_and_only_the_local_token_an_operator() {
     let dir = tempfile::tempdir().unwrap();
@@ -142,7 +143,7 @@ async fn where_no_mode_is_set_anybody_is_a_device_and_only_the_local_token_an_op
         let operator = gate.identify(presented).await.unwrap();
         assert!(operator.is_operator() && operator.may_publish(command));
     }
-    // Where somebody has said who comes in, that counts.
+    // An explicit mode takes precedence.
     let mut said = edge::Identity { mode: Some(IdentityMode::Open), ..edge::Identity::default() };
     gate.set(&said).unwrap();
     assert!(gate.identify(nobody).await.unwrap().is_operator());
@@ -151,7 +152,7 @@ async fn where_no_mode_is_set_anybody_is_a_device_and_only_the_local_token_an_op
     assert_eq!(gate.identify(by_http).await.unwrap_err(), Denied::BadCredential);
 }
 
-/// A power cut leaves a file without a byte where one was just written.
+/// A power loss can leave a recently written file empty.
 #[tokio::test]
 async fn an_emptied_devices_file_lets_nobody_in_whom_it_had_disabled() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! What the broker answers, and what the disk says before it may.
+//! Applies the broker's replies to a connection, and reports append outcomes back to the broker.
 
 use super::Connection;
 use super::flights::Landed;
@@ -9,13 +9,13 @@ use crate::ingest::mqtt::upstream::{Refused as Refusal, Why};
 use tidegate_mqtt::broker::{Denied, Unstored};
 use tidegate_mqtt::packet::{Packet, PacketId, QoS, Reason, Version};
 
-/// What a message costs until it is answered: what the broker knows of it, and the words for its answer where it is refused.
+/// Estimated memory per unacknowledged message, in bytes: the broker's state plus a possible reason string.
 const UNANSWERED_BYTES: usize = 128;
 
-/// Most characters of a topic in the log and the list of refusals: topics have up to 64 KiB.
+/// Maximum number of topic characters in the log and the audit log. Topics can be up to 64 KiB long.
 const TOPIC_CHARS_MAX: usize = 128;
 
-/// Writes down what the broker refused.
+/// Writes the actions that the broker denied to the audit log.
 pub(super) fn note(gate: &Gate, identity: &Identity, denied: &[Denied]) {
     for denied in denied {
         let what = match denied {
@@ -27,13 +27,14 @@ pub(super) fn note(gate: &Gate, identity: &Identity, denied: &[Denied]) {
     }
 }
 
-/// Writes down that a connection is closed, or never came about, for what its client sent. Most clients come back with the same.
+/// Writes to the audit log that a client's packet caused its connection to be closed or refused. Most clients reconnect
+/// and repeat the mistake.
 pub(super) fn note_closed(gate: &Gate, identity: &Identity, client: &str, why: &str) {
     gate.refused(identity, &Refused::Connection(&format!("client {client:?}: {why}")));
 }
 
 impl Connection {
-    /// Answers of the broker go out once they are on disk.
+    /// Applies the effects of a broker call. Replies are queued, and sent once their journal records are durable.
     pub(super) fn take_effect(&mut self, effects: Effects) {
         let Effects { after, mut replies, denied, words, needs: _, later: _, close, wake, unanswered, unkept } =
             effects;
@@ -43,7 +44,7 @@ impl Connection {
         self.wanting |= wake;
         note(&self.shared.gate, &self.identity, &denied);
         if let Some(e) = unkept {
-            // The client is not told that it was done; it will ask again.
+            // Close without replying, so that the client retries the request.
             return self.end(Reason::IMPLEMENTATION_SPECIFIC, &e.to_string());
         }
         self.promised = self.promised.max(after);
@@ -53,8 +54,8 @@ impl Connection {
             }
             self.explain(&mut replies);
             if let Err(reason) = self.output.in_order(&mut replies, self.promised) {
-                tracing::error!(%reason, "an answer cannot be written");
-                self.end(Reason::IMPLEMENTATION_SPECIFIC, "an answer cannot be written");
+                tracing::error!(%reason, "cannot encode a reply to an MQTT client");
+                self.end(Reason::IMPLEMENTATION_SPECIFIC, "the server cannot encode a reply");
             }
         }
         if let Some((reason, why)) = close {
@@ -63,7 +64,7 @@ impl Connection {
         }
     }
 
-    /// Puts the reason for people into answers that refuse.
+    /// Adds reason strings to negative acknowledgments, if the client accepts them.
     fn explain(&mut self, replies: &mut [Packet]) {
         if self.refused.is_empty() {
             return;
@@ -83,7 +84,7 @@ impl Connection {
         }
     }
 
-    /// The disk has answered for the messages of one read.
+    /// Handles the outbox's result for the messages of one read.
     pub(super) fn landed(&mut self, landed: Landed) {
         let Landed { counts, ids, at, result } = landed;
         let fate = match &result {
@@ -105,8 +106,9 @@ impl Connection {
             Err(refused) => {
                 self.refused.extend(ids.iter().map(|id| (*id, refused.text.clone())));
                 if self.decoder.version() == Some(Version::V311) {
-                    // It cannot be told. The broker cuts it off once the answers before this one are given, and it comes again with
-                    // the message: what is read until then would be stored before it.
+                    // MQTT 3.1.1 has no negative acknowledgment. The broker disconnects the client after the earlier
+                    // replies, and the client resends the message. Stop reading now, or later messages would be stored
+                    // ahead of it.
                     self.end(refused.reason, &refused.text);
                 }
             }
@@ -120,7 +122,7 @@ impl Connection {
         self.stored(&results);
     }
 
-    /// Tells the broker what became of messages, and the client what the broker says to that.
+    /// Reports storage results to the broker, and queues the resulting acknowledgments.
     pub(super) fn stored(&mut self, results: &[(PacketId, Result<(), Unstored>)]) {
         let ((), effects) = self.seat.turn(|turn| turn.stored(results));
         let cut = effects.close.is_some();
@@ -130,8 +132,10 @@ impl Connection {
         }
     }
 
-    /// Counts a message that is not stored. One that never can be goes into the log and the list of refusals: a client of 3.1.1 gets
-    /// an ordinary acknowledgement for it, and few programs look at the reason codes of 5.0.
+    /// Counts a message that was not stored, and logs and audits it if the failure is permanent.
+    ///
+    /// Otherwise the loss would go unnoticed: MQTT 3.1.1 clients get a normal acknowledgment, and few programs check
+    /// MQTT 5.0 reason codes.
     pub(super) fn count_refused(&self, topic: &str, qos: QoS, id: Option<PacketId>, refused: &Refusal) {
         let for_good = refused.unstored().for_good;
         if for_good {

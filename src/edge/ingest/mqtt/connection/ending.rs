@@ -1,4 +1,5 @@
-//! The end of a connection: what is in flight is finished first, then the client is told why, then it may read that.
+//! Closes a connection in order: finishes in-flight work, sends the DISCONNECT, and lingers so that the client can read
+//! it.
 
 use std::io;
 use std::pin::Pin;
@@ -13,42 +14,47 @@ use super::{Connection, answers, late};
 use crate::ingest::mqtt::transport::Transport;
 use tidegate_mqtt::packet::{Disconnect, Packet, PacketError, Reason, Version};
 
-/// For what is in flight, and for the client to take the answers to it. A commit takes milliseconds.
+/// Maximum time for a closing connection to finish in-flight appends and send their acknowledgments. A commit takes
+/// milliseconds.
 const FINISH_MAX: Duration = Duration::from_secs(5);
 
-/// Closing while something is unread makes the kernel send a reset, and the client may never see why it was closed. So what
-/// comes is read and thrown away for this long …
+/// Maximum time to read and discard input before closing the socket.
+///
+/// Closing with unread data makes the kernel send a TCP reset, and the client may never see the reason for the
+/// disconnect.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
-/// … or until this much came.
+/// Maximum number of bytes to discard while lingering.
 const LINGER_BYTES_MAX: usize = 1 << 20;
 
-/// A client that cannot be told that its message could not be stored now comes back with it at once. A whole site of them would keep the
-/// gateway busy with nothing else.
+/// Delay before disconnecting a client that cannot be told about a temporary storage failure.
+///
+/// Such clients reconnect and resend immediately, and a whole site of them would keep the gateway busy.
 const REST: Duration = Duration::from_secs(1);
 
-/// TLS can have read so much from the socket that it has not handed on.
+/// Maximum number of bytes that the TLS layer may have read from the socket without passing them on.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 
-/// Why, and how far.
+/// The state of a connection that is closing.
 pub struct End {
-    /// When it is over in any case.
+    /// Deadline at which the connection closes even if work is unfinished.
     pub until: Instant,
-    /// It is not over before.
+    /// Earliest time at which the connection may close.
     rest: Option<Instant>,
-    /// What the client is told; `None`: it was told already, or there is nothing to say.
+    /// The last packet to send, or `None` if it has been sent or none is needed.
     farewell: Option<Packet>,
 }
 
 impl End {
-    /// When to look at it again.
+    /// Returns the next time at which the closing state must be checked.
     pub fn next(&self) -> Instant {
         self.rest.filter(|rest| *rest > Instant::now()).unwrap_or(self.until)
     }
 }
 
 impl Connection {
-    /// Begins the end. A client of 5.0 is told the reason if it is an error; the first reason stands.
+    /// Starts closing the connection. An MQTT 5.0 client gets a DISCONNECT if `reason` is an error, and the first
+    /// reason wins.
     pub(super) fn end(&mut self, reason: Reason, why: &str) {
         // MQTT 3.1.1 has no DISCONNECT from the server.
         let told = reason.is_error() && self.decoder.version() == Some(Version::V5);
@@ -57,38 +63,41 @@ impl Connection {
             Packet::Disconnect(Box::new(Disconnect { reason, session_expiry_s: None, reason_string }))
         });
         if reason.is_error() && self.end.is_none() {
-            tracing::debug!(reason = reason.0, why, "connection ends");
+            tracing::debug!(reason = reason.0, why, "closing the MQTT connection");
         }
         self.begin_end(farewell);
     }
 
-    /// The client sent what the standard forbids.
+    /// Starts closing the connection because of a protocol violation by the client.
     pub(super) fn end_for_fault(&mut self, fault: &PacketError) {
-        tracing::debug!(%fault, "connection ends");
+        tracing::debug!(%fault, "closing the MQTT connection after a protocol violation");
         answers::note_closed(&self.shared.gate, &self.identity, self.origin.client(), &fault.to_string());
         self.begin_end(fault.answer_packet().map(|(packet, _)| packet));
     }
 
-    /// Nothing more comes from the client, and it cannot be reached.
+    /// Starts closing a connection whose socket has failed or reached the end of its input.
     pub(super) fn lost(&mut self) {
         self.gone = true;
         self.begin_end(None);
     }
 
-    /// Takes in what the socket has received by now, within [`FINAL_READ_MAX`](super::final_read::FINAL_READ_MAX). `end`: then the
-    /// connection ends for this reason; otherwise a new connection of the same client waits for that.
+    /// Starts a final read of the data that the socket has received so far, limited to
+    /// [`FINAL_READ_MAX`](super::final_read::FINAL_READ_MAX).
+    ///
+    /// If `end` is set, the connection then closes with that reason. Otherwise a new connection of the same client is
+    /// waiting to take over.
     pub(super) fn read_finally(&mut self, end: Option<Reason>) {
         let now = Instant::now();
         let end = end.or_else(|| self.final_read.as_ref().and_then(|last| last.end));
         let received = self.stream.received() + READ_AHEAD_BYTES;
         self.final_read = Some(Box::new(FinalRead::new(received, now.into_std(), end)));
         if let Some(paused) = &mut self.paused {
-            // Judged anew: less time is left for it.
+            // Check the paused packets again now, because they have less time to wait for quota.
             paused.until = now;
         }
     }
 
-    /// Whether the final read is over. `is_quiet`: the socket gave nothing just now.
+    /// Returns `true` if the final read is complete. `is_quiet` means that the last read attempt returned no data.
     pub(super) fn has_caught_up(&self, is_quiet: bool) -> bool {
         let Some(last) = &self.final_read else { return false };
         let is_read = self.end.is_some() || self.paused.is_none() && !self.undecoded;
@@ -96,12 +105,12 @@ impl Connection {
         last.is_over(Instant::now().into_std(), is_read && self.flights.are_handed_over(), is_empty)
     }
 
-    /// The final read is over.
+    /// Finishes the final read, and wakes any new connection that is waiting for it.
     pub(super) fn caught_up(&mut self) {
         if let Some(reason) = self.final_read.take().and_then(|last| last.end) {
             self.end(reason, "");
         } else if self.paused.as_ref().is_some_and(|paused| paused.has_disconnect()) {
-            // Time is up. The client has said goodbye all the same.
+            // The final read timed out, but the client's DISCONNECT still counts.
             self.end(Reason::SUCCESS, "");
         }
         self.seat.signal().caught_up();
@@ -117,14 +126,14 @@ impl Connection {
         }
     }
 
-    /// The end that has begun takes [`REST`] at least.
+    /// Delays the pending close by at least [`CLOSE_DELAY`].
     pub(super) fn rest(&mut self) {
         if let Some(end) = &mut self.end {
             end.rest.get_or_insert_with(|| Instant::now() + REST);
         }
     }
 
-    /// Whether the end is reached. Says the last word when it is time.
+    /// Returns `true` if the connection has finished closing. Queues the final DISCONNECT once in-flight work is done.
     pub(super) fn is_over(&mut self) -> bool {
         let Some(end) = &mut self.end else { return false };
         let late = end.until <= Instant::now();
@@ -138,15 +147,15 @@ impl Connection {
             && !self.gone
             && self.output.has_greeted()
         {
-            // The one error would be a text that is too long, and texts are ours.
+            // Encoding fails only for an overlong reason string, and all reason strings are our own.
             let _ = self.output.at_once(farewell);
         }
         late || self.gone || self.output.is_written()
     }
 }
 
-/// Gives the place at the broker back, which publishes the will where there is one, and closes the socket.
-#[allow(clippy::boxed_local)] // it is boxed where it comes from
+/// Unregisters the connection from the broker, which publishes its will if it has one, and closes the socket.
+#[allow(clippy::boxed_local)] // the caller already has it in a box
 pub async fn close(connection: Box<Connection>) {
     let Connection { shared, seat, mut stream, flights, gone, .. } = *connection;
     late::leave(seat, flights, &shared.tasks);
@@ -155,7 +164,7 @@ pub async fn close(connection: Box<Connection>) {
     }
 }
 
-/// Closes our half and waits for the other.
+/// Shuts down the write half, then discards input until the client closes or [`LINGER_BYTES_MAX`] is reached.
 pub async fn linger(stream: &mut Transport) -> io::Result<()> {
     std::future::poll_fn(|cx| Pin::new(&mut *stream).poll_shutdown(cx)).await?;
     let mut left = LINGER_BYTES_MAX;

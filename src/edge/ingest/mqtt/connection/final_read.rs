@@ -1,37 +1,40 @@
-//! The last read of a connection: what its socket had received when a new connection of the same client came, or when the gateway
-//! began to stop. [pure]
+//! Bounds a connection's final read: the data that its socket had received when the same client reconnected or shutdown
+//! began. [pure]
 
 use std::time::{Duration, Instant};
 
 use tidegate_mqtt::packet::Reason;
 
-/// Longest time for a final read. A message within its sender's quota of events waits for a second at most, a disk for less.
+/// Maximum duration of a final read. A message waits at most a second for its event quota, and less for the disk.
 pub const FINAL_READ_MAX: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// Progress and deadline of a connection's final read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FinalRead {
-    /// Bytes that the socket had received and that are still to be read. Later ones are not waited for, or a client that goes on
-    /// sending could hold up the end.
+    /// Number of bytes still to read. Data that arrives later is not awaited, so that a client cannot delay the close
+    /// by sending more.
     unread: usize,
-    /// It is over then, whatever is left.
+    /// Deadline at which the final read ends even if data is left.
     pub until: Instant,
-    /// Why the connection ends afterwards; `None`: the new connection takes the session over.
+    /// Reason for closing the connection afterward, or `None` if a new connection takes over the session.
     pub end: Option<Reason>,
 }
 
 impl FinalRead {
-    /// `received`: bytes that the socket has now.
+    /// Starts a final read of the `received` bytes that the socket currently holds.
     pub fn new(received: usize, now: Instant, end: Option<Reason>) -> Self {
         Self { unread: received, until: now + FINAL_READ_MAX, end }
     }
 
-    /// So many bytes were read.
+    /// Records that `bytes` bytes were read.
     pub fn read(&mut self, bytes: usize) {
         self.unread = self.unread.saturating_sub(bytes);
     }
 
-    /// Whether it is over. `is_taken_in`: the broker and the outbox have everything that was read; `is_empty`: nothing is left to read.
+    /// Returns `true` if the final read is complete or has timed out.
+    ///
+    /// `is_taken_in` means that the broker and the outbox have everything read so far. `is_empty` means that the socket
+    /// has no more data.
     pub fn is_over(&self, now: Instant, is_taken_in: bool, is_empty: bool) -> bool {
         self.until <= now || is_taken_in && (is_empty || self.unread == 0)
     }
@@ -44,8 +47,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// A step: bytes that arrive, bytes that are read (0: the connection has no room), whether the outbox takes them at once, and
-        /// the milliseconds that pass.
+        /// Each step is: bytes that arrive, bytes read (0 under backpressure), whether the outbox accepts them
+        /// immediately, and elapsed milliseconds.
         #[test]
         fn all_that_had_come_is_taken_in_unless_time_is_up_and_what_comes_later_is_not_waited_for(
             received in 0..5_000_usize,

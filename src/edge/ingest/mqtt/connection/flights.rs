@@ -1,8 +1,8 @@
-//! Appends to the outbox under way, in the order in which their messages came.
+//! Tracks a connection's in-flight outbox appends, in the order in which their messages arrived.
 //!
-//! They are handed to the disk in this order, and their answers are looked at in this order: the broker gives the
-//! acknowledgements in the order of arrival anyway (MQTT 5.0 §4.6). Once one is refused, so are those behind it in its lane: the
-//! client comes again with it, and they would be stored before it.
+//! Appends are submitted and completed in that order, which acknowledgments must follow anyway (MQTT 5.0 §4.6). If one
+//! fails, all later ones for the same lane fail too. Otherwise they would be stored ahead of the message that the
+//! client resends.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -19,46 +19,45 @@ use tidegate_mqtt::packet::{PacketId, QoS};
 use tidegate_storage::journal::{Journal, JournalError, Position};
 use tidegate_storage::outbox::{AppendError, Batch, Place, Receipt};
 
-/// Appends under way per connection, from which on nothing more is read. Each holds what one read brought.
+/// Number of in-flight appends per connection at which reading pauses. Each append holds the messages of one read.
 const FLIGHTS_MAX: usize = 32;
 
-/// Bytes in them, from which on nothing more is read: a disk of 1 ms stays busy with hundreds of MB/s.
+/// In-flight bytes per connection at which reading pauses. Allows hundreds of MB/s on a disk with 1 ms latency.
 const BYTES_MAX: usize = 256 << 10;
 
-/// Messages of one read for one lane.
+/// The messages of one read that go to the same lane.
 pub struct Load {
-    /// Their events.
     pub batch: Batch,
-    /// How many, by quality of service.
+    /// Number of messages, indexed by QoS.
     pub counts: [u64; 3],
-    /// Those that want an answer.
+    /// Packet IDs of the messages that need an acknowledgment.
     pub ids: Vec<PacketId>,
-    /// This must be on disk before the outbox is asked: a QoS 2 message has its name in it, and after a power cut would get
-    /// another one.
+    /// Journal position that must be durable before the append. It covers the event IDs of QoS 2 messages, which would
+    /// otherwise change after a power cut.
     pub after: Option<Position>,
-    /// Its events that wait for their scores, with their places in the batch.
+    /// The events that need a score, each with its index in `batch`.
     pub asked: Vec<(usize, Event)>,
     scoring: Option<Scored>,
     scored_bytes: usize,
 }
 
-/// What became of a [`Load`].
+/// The result of appending an [`AppendBatch`] to the outbox.
 pub struct Landed {
-    /// See there.
+    /// Number of messages, indexed by QoS.
     pub counts: [u64; 3],
-    /// See there.
+    /// Packet IDs of the messages that need an acknowledgment.
     pub ids: Vec<PacketId>,
-    /// When its messages came.
+    /// Time at which the messages were read.
     pub at: Instant,
-    /// On disk, or not.
+    /// `Ok` if the messages are on disk.
     pub result: Result<(), Refused>,
 }
 
 struct Flight {
     state: State,
-    /// Empty once it is handed over.
+    /// The events to append. Empty once they have been submitted.
     batch: Batch,
-    /// Among those of its lane.
+    /// Position among the connection's appends to the same lane.
     place: Place,
     scoring: Option<Scored>,
     counts: [u64; 3],
@@ -81,20 +80,20 @@ impl Flight {
     }
 }
 
-/// The batch with the scores of its events.
+/// A future that yields a batch with its events scored.
 type Scored = Pin<Box<dyn Future<Output = Batch> + Send>>;
 
 type Named = Pin<Box<dyn Future<Output = Result<(), JournalError>> + Send>>;
 
-/// See the module.
+/// The queue of a connection's in-flight outbox appends.
 #[derive(Default)]
 pub struct Flights {
     queue: VecDeque<Flight>,
-    /// How many of them are handed over.
+    /// Number of appends at the front of the queue that have been submitted or rejected.
     sent: usize,
     bytes: usize,
     named: Option<Named>,
-    /// Since when the disk's queue is full, and when to try again.
+    /// While the outbox's write queue is full: since when, and the time of the next retry.
     busy: Option<(Instant, Instant)>,
 }
 
@@ -103,7 +102,8 @@ impl Load {
         Self { batch, counts: [0; 3], ids: Vec::new(), after: None, asked: Vec::new(), scoring: None, scored_bytes: 0 }
     }
 
-    /// Asks for the scores of `asked`; the batch comes back with them.
+    /// Starts scoring the events in `to_score`. The batch moves into the scoring future, which returns it with the
+    /// scores.
     pub fn ask(&mut self, scoring: &Scoring) {
         if !self.asked.is_empty() {
             let (asked, empty) = (std::mem::take(&mut self.asked), self.batch.emptied());
@@ -113,7 +113,7 @@ impl Load {
         }
     }
 
-    /// A message was added to the batch.
+    /// Records the QoS and packet ID of a message that was added to the batch.
     pub fn carries(&mut self, qos: QoS, id: Option<PacketId>) {
         self.counts[qos as usize] += 1;
         self.ids.extend(id);
@@ -121,29 +121,31 @@ impl Load {
 }
 
 impl Flights {
-    /// Whether nothing is under way.
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// Whether the outbox has all of them, or has refused them: what comes on another connection is stored behind them.
+    /// Returns `true` if every append has been submitted or rejected, so that messages from another connection are
+    /// stored after them.
     pub fn are_handed_over(&self) -> bool {
         self.sent == self.queue.len()
     }
 
-    /// Whether more may be read. Not while the disk's queue is full: then the sender waits. Nor while something refused is here:
-    /// what came behind it would be refused as well, and so on for as long as the sender goes on.
+    /// Returns `true` if the connection may read more.
+    ///
+    /// Reading pauses while the outbox's write queue is full, and while a rejected append is queued. New messages would
+    /// be rejected along with it, for as long as the client keeps sending.
     pub fn has_room(&self) -> bool {
         let refusing = self.queue.iter().any(|flight| flight.place.is_refused());
         self.queue.len() < FLIGHTS_MAX && self.bytes < BYTES_MAX && self.busy.is_none() && !refusing
     }
 
-    /// When [`Flights::poll`] has something to do, though nobody wakes it.
+    /// Returns the time of the next retry, at which [`InFlightAppends::poll`] must be called even without a wake-up.
     pub fn deadline(&self) -> Option<Instant> {
         self.busy.map(|(_, again)| again)
     }
 
-    /// Takes a load; `lease`: its share of the memory.
+    /// Queues a batch that was read at time `at`. `lease` holds its memory until the append completes.
     pub fn push(&mut self, load: Load, at: Instant, lease: Lease) {
         let bytes = load.batch.bytes() + load.scored_bytes;
         let Load { batch, counts, ids, after, scoring, .. } = load;
@@ -154,7 +156,7 @@ impl Flights {
         self.queue.push_back(Flight { state, batch, place, scoring, counts, ids, at, bytes, _lease: lease });
     }
 
-    /// Takes a load that cannot be stored now; it lands in its turn.
+    /// Queues a batch as already rejected, so that its outcome is reported in order.
     pub fn refuse(&mut self, mut load: Load, at: Instant, lease: Lease, refused: Refused) {
         load.batch = load.batch.emptied();
         self.push(load, at, lease);
@@ -163,7 +165,7 @@ impl Flights {
         }
     }
 
-    /// Of QoS 2 messages what is handed over and not answered.
+    /// Returns the packet IDs and pending receipts of submitted appends that contain QoS 2 messages.
     pub fn unanswered(self) -> Vec<(Vec<PacketId>, Receipt)> {
         let exactly_once = |flight: &Flight| flight.counts[QoS::ExactlyOnce as usize] > 0;
         let sent = |flight: Flight| match flight.state {
@@ -173,7 +175,7 @@ impl Flights {
         self.queue.into_iter().filter(exactly_once).filter_map(sent).collect()
     }
 
-    /// Hands over what can be, and waits for the oldest answer.
+    /// Submits the appends that are ready, and polls for the outcome of the oldest one.
     pub fn poll(&mut self, cx: &mut Context<'_>, journal: &Journal) -> Poll<Landed> {
         self.launch(cx, journal);
         let Some(first) = self.queue.front_mut() else { return Poll::Pending };
@@ -211,7 +213,7 @@ impl Flights {
                     continue;
                 }
             }
-            // Whoever came later waits as well: the order is that of the arrivals.
+            // Later appends wait for this scoring too, to preserve the arrival order.
             if let Some(scoring) = &mut flight.scoring {
                 let Poll::Ready(scored) = scoring.as_mut().poll(cx) else { return };
                 (flight.batch, flight.scoring) = (scored, None);

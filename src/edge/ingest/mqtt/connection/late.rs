@@ -1,4 +1,4 @@
-//! What is still on its way to the disk when a connection ends.
+//! Handles outbox appends that are still in flight when a connection closes.
 
 use super::flights::Flights;
 use crate::ingest::mqtt::hub::Seat;
@@ -6,8 +6,11 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_mqtt::packet::PacketId;
 use tidegate_storage::outbox::Receipt;
 
-/// Gives the place at the broker back. It still hears which QoS 2 messages are stored, however long the disk takes: their client
-/// comes again with them, perhaps when the outbox has forgotten them. There is no more of this than the outbox lets wait.
+/// Detaches a connection from the broker, but keeps reporting which of its QoS 2 messages get stored, however long that
+/// takes.
+///
+/// The client will resend them, possibly after the outbox's deduplication window has passed. The outbox's queue limit
+/// bounds the number of such appends.
 pub fn leave(seat: Seat, flights: Flights, tasks: &Tasks) {
     let unanswered = flights.unanswered();
     if unanswered.is_empty() {
@@ -17,7 +20,7 @@ pub fn leave(seat: Seat, flights: Flights, tasks: &Tasks) {
     let stopping = tasks.stopping().clone();
     tasks.spawn_contained("mqtt late receipts", async move {
         tokio::select! {
-            // The next start asks the outbox.
+            // On shutdown, stop waiting. The next startup looks the messages up in the outbox.
             () = stopping.cancelled() => {}
             () = report(seat, unanswered) => {}
         }
@@ -64,14 +67,14 @@ mod tests {
         seat
     }
 
-    /// Always the same.
+    /// Publishes the same QoS 2 message on every call.
     fn publish(seat: &Seat) -> Published {
         let (qos, topic, packet_id) = (QoS::ExactlyOnce, "devices/d/x".into(), PacketId::new(7));
         let publish = Publish { qos, topic, packet_id, payload: Bytes::from_static(b"1"), ..Publish::default() };
         seat.turn(|turn| turn.publish(publish)).0
     }
 
-    /// Its event on its way to the disk.
+    /// Returns the message's event as a pending outbox write.
     fn under_way(hub: &Hub, hung: &Hung) -> Flights {
         let mut load = Load::new(hung.writer().batch());
         load.batch.push(&sample("x")).unwrap();
@@ -82,7 +85,7 @@ mod tests {
         flights
     }
 
-    /// The client may come back when the outbox has forgotten the message: then it would be stored again.
+    /// The client may reconnect after the deduplication window, when the outbox would store the message again.
     #[tokio::test]
     async fn a_qos_2_message_that_is_stored_after_the_end_of_its_connection_is_known() {
         let (_dir, config) = testing::config(&["telemetry"]);

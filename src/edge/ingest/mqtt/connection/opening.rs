@@ -1,4 +1,5 @@
-//! From an accepted socket to a session: TLS, the WebSocket upgrade, CONNECT and who it is, all within one time.
+//! Turns an accepted socket into a session: TLS handshake, WebSocket upgrade, CONNECT and authentication, all within
+//! `mqtt.connect_timeout`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,25 +27,27 @@ use tidegate_common::security::throttle;
 use tidegate_mqtt::broker::Who;
 use tidegate_mqtt::packet::{Connack, Connect, Decoder, Packet, Reason, Version, encode};
 
-/// Largest CONNECT: a will, a name, a password and an id of the largest size. Nobody knows yet who sends it.
+/// Maximum size of a CONNECT packet in bytes, whose sender is still unauthenticated. Allows a maximum-size will, user
+/// name, password and client ID.
 const CONNECT_BYTES_MAX: u32 = 256 << 10;
 
-/// Longest time for which CONNACK waits for the final read of the client's previous connection: a little more than that may take.
+/// Maximum time that CONNACK waits for the final read of the client's previous connection. Slightly longer than
+/// [`FINAL_READ_MAX`].
 const PREVIOUS_MAX: Duration = FINAL_READ_MAX.saturating_add(Duration::from_millis(500));
 
-/// A client that is about to connect.
+/// A connection whose transport is established but whose CONNECT has not been accepted yet.
 struct Arrival {
     stream: Transport,
     certificate: Option<Vec<u8>>,
-    /// It is the browser of somebody who reads a page of another site.
+    /// Whether a page of another site opened the WebSocket.
     foreign_page: bool,
     decoder: Decoder,
     input: BytesMut,
-    /// For a large CONNECT, for as long as it is here.
+    /// Memory reserved for a large CONNECT packet.
     lease: Lease,
 }
 
-/// Why there is no connection. Whoever can be told has been told.
+/// The reason why a connection did not reach a session. The client has already been notified where possible.
 #[derive(Debug, thiserror::Error)]
 enum Unopened {
     #[error("{0}")]
@@ -55,7 +58,7 @@ enum Unopened {
     Refused(String),
 }
 
-/// Brings a client in. `None`: it did not get that far.
+/// Performs the handshake with a new client. Returns `None` if no session was established.
 pub async fn open(shared: Arc<Shared>, kind: Kind, stream: TcpStream, peer: SocketAddr) -> Option<Box<Connection>> {
     let until = Instant::now() + shared.mqtt.connect_timeout;
     let opened = tokio::select! {
@@ -66,7 +69,7 @@ pub async fn open(shared: Arc<Shared>, kind: Kind, stream: TcpStream, peer: Sock
         Ok(connection) => Some(connection),
         Err(reason) => {
             shared.counters.connect_refused();
-            tracing::debug!(%peer, %reason, "no connection");
+            tracing::debug!(%peer, %reason, "MQTT connection closed before a session was established");
             None
         }
     }
@@ -96,7 +99,7 @@ async fn enter(
     }
     let seat = shared.hub.enter();
     let who = Who { owner: identity.name().into(), rules: Arc::new(identity.clone()) };
-    // Never for as long as it takes to be cut off: the client would come again, and wait again.
+    // Stay well below the connect timeout, or the client would be cut off, reconnect and wait again.
     let patience = PREVIOUS_MAX.min(shared.mqtt.connect_timeout / 2);
     let effects = seat.connect(connect, who, Instant::now() + patience).await;
     let Some(connack) = accepted(&effects) else {
@@ -142,21 +145,21 @@ async fn enter(
     });
     connection.take_effect(effects);
     connection.decode();
-    // Perhaps everybody was told to end before this one was there.
+    // Shutdown may have signaled all connections before this one was registered.
     if connection.shared.tasks.stopping().is_cancelled() {
         connection.read_finally(Some(Reason::SERVER_SHUTTING_DOWN));
     }
     Ok(connection)
 }
 
-/// Reports a CONNECT that the broker rejected. Returns the answer to the client, and the reason.
+/// Audits a CONNECT that the broker rejected, and returns the CONNACK to send and the reason.
 fn rejected(shared: &Shared, identity: &Identity, client: &str, effects: Effects) -> (Packet, String) {
     answers::note(&shared.gate, identity, &effects.denied);
     if let Some((_, why)) = effects.close.filter(|_| effects.denied.is_empty()) {
         answers::note_closed(&shared.gate, identity, client, why);
     }
-    let why = effects.close.map_or("the journal does not take the session", |(_, why)| why).to_owned();
-    // Without a place on disk for it a session would be a promise that is not kept.
+    let why = effects.close.map_or("the journal cannot store the session", |(_, why)| why).to_owned();
+    // If the journal rejected the session, do not send the broker's CONNACK, which would imply that it is stored.
     let answer = effects.replies.into_iter().next().filter(|_| effects.unkept.is_none());
     (answer.unwrap_or_else(|| refused(Reason::SERVER_UNAVAILABLE)), why)
 }
@@ -189,14 +192,14 @@ async fn arrive(shared: &Shared, kind: Kind, stream: TcpStream, peer: SocketAddr
         }
     };
     let decoder = Decoder::new(shared.max_packet().min(CONNECT_BYTES_MAX));
-    // Nobody knows yet who it is.
+    // The client is not authenticated yet, so charge the memory to its address.
     let lease = shared.coming.lease_of(&throttle::source(peer.ip()).to_string());
     Ok(Arrival { stream, certificate, foreign_page, decoder, input: BytesMut::new(), lease })
 }
 
 type Answer = Option<(Packet, Version)>;
 
-/// Reads CONNECT. The inner error is for the client.
+/// Reads the CONNECT packet. The inner error holds the reply for a client that violated the protocol.
 async fn first_packet(shared: &Shared, arrival: &mut Arrival) -> Result<Result<Connect, (Answer, String)>, Unopened> {
     let mut counted = reading::INPUT_FREE_BYTES;
     loop {
@@ -208,7 +211,7 @@ async fn first_packet(shared: &Shared, arrival: &mut Arrival) -> Result<Result<C
                         arrival.decoder.set_max_packet(shared.max_packet());
                         Ok(Ok(*connect))
                     }
-                    // The decoder lets nothing else through.
+                    // Unreachable in practice, because the decoder accepts only CONNECT as the first packet.
                     _ => Ok(Err((None, "the first packet is not CONNECT".to_owned()))),
                 };
             }
@@ -222,7 +225,7 @@ async fn first_packet(shared: &Shared, arrival: &mut Arrival) -> Result<Result<C
         }
         shared.counters.bytes_in(n);
         if let Some(more) = input.len().checked_sub(counted).filter(|more| *more > 0) {
-            let busy = |_| Unopened::Refused("too many large packets at once".to_owned());
+            let busy = |_| Unopened::Refused("too many large packets are being received concurrently".to_owned());
             arrival.lease.grow(more).map_err(busy)?;
             counted += more;
         }
@@ -238,7 +241,7 @@ async fn identify(
     let denied = |denied: Denied| (reason_of(&denied), denied.to_string());
     let presented = Presented {
         peer: peer.ip(),
-        // A browser shows its certificate for any page.
+        // Ignore the certificate for cross-site requests, because a browser presents it on behalf of any page.
         certificate: arrival.certificate.as_deref().filter(|_| !arrival.foreign_page),
         user: connect.user_name.as_deref(),
         secret: connect.password.as_deref(),
@@ -251,20 +254,21 @@ async fn identify(
     Ok((identity, guard))
 }
 
-/// Waits until the journal has room for a new session. Why a session cannot be kept is found out before anything is changed:
-/// the old connection, its session and its will stay.
+/// Waits for journal capacity for a new session, and returns the reason if the session cannot be persisted.
+///
+/// This runs before any change, so that on failure the old connection, its session and its will are untouched.
 async fn unkeepable(shared: &Shared, connect: &Connect, owner: &str) -> Option<String> {
     let (new, kept) = (connect.session_expiry_s.is_some_and(|s| s > 0), shared.hub.keeps(&connect.client_id, owner));
     let journal = shared.hub.journal();
     if new && !kept {
-        // Who resumes one takes from what is alive.
+        // Only new sessions wait. Resuming a session drains its queue, which shrinks the live state.
         journal.room().await;
     }
     let reason = journal.trouble().filter(|_| new || kept)?;
-    Some(format!("the journal does not take the session: {reason}"))
+    Some(format!("the journal cannot store the session: {reason}"))
 }
 
-/// MQTT 5.0 §3.2.2.2, table 3-1.
+/// Maps a denied login to a CONNACK reason code (MQTT 5.0 §3.2.2.2, table 3-1).
 fn reason_of(denied: &Denied) -> Reason {
     match denied {
         Denied::NoCredential => Reason::NOT_AUTHORIZED,
@@ -276,7 +280,7 @@ fn reason_of(denied: &Denied) -> Reason {
     }
 }
 
-/// CONNACK, if the broker took the client.
+/// Returns the CONNACK if the broker accepted the client.
 fn accepted(effects: &Effects) -> Option<&Connack> {
     if effects.unkept.is_some() || effects.close.is_some() {
         return None;

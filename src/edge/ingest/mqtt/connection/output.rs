@@ -1,4 +1,4 @@
-//! What goes to the client: packets that may leave, and answers that wait for the disk, in order.
+//! Buffers a connection's outgoing packets in order, and defers replies until their journal records are durable.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,73 +16,76 @@ use crate::ingest::mqtt::transport::Transport;
 use tidegate_mqtt::packet::{EncodeError, Packet, Version, encode_up_to};
 use tidegate_storage::journal::Position;
 
-/// Bytes that may wait for each client's socket. With more, nothing more is read from it, and nothing taken for it but with a share
-/// of what all connections have for that.
+/// Output bytes that each connection may buffer without a reservation. Beyond this, reading pauses, and deliveries need
+/// memory from the shared outbound budget.
 pub const FREE_BYTES: usize = 8 << 10;
 
-/// The same for those with a share: enough to keep a connection of 100 Mbit/s and 5 ms busy.
+/// Output bytes that a connection with a reservation may buffer. Enough to saturate a 100 Mbit/s link with 5 ms
+/// latency.
 pub const BYTES_MAX: usize = 64 << 10;
 
-/// The same where it is others' queues that have to become shorter.
+/// Retry delay for a delivery that must wait until other clients' queues shrink.
 const LATER: Duration = Duration::from_secs(1);
 
-/// The largest packet that `mqtt.max_packet` allows.
+/// Upper bound of `mqtt.max_packet`, in bytes.
 const PACKET_BYTES_MAX: usize = 16 << 20;
 
-/// After this time it is tried again whether there is room for more.
+/// Retry delay for a delivery that found no memory for its output.
 const STARVED: Duration = Duration::from_millis(100);
 
-/// A peer that has a share must have taken what waits for it after this time, and a second more for each KiB of it: others need it.
+/// Time in which a client must read output that holds shared memory, plus one second per KiB. Other clients need that
+/// memory.
 const TAKEN_AFTER: Duration = Duration::from_secs(60);
 const TAKEN_BYTES_PER_S: usize = 1 << 10;
 
-/// Longest time in which a peer takes not one byte of what waits for it. As the HTTP way in has it.
+/// Maximum time that a write may make no progress. The HTTP server uses the same limit.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Packets are counted as sent together, up to so many bytes: less than a kernel's buffer, and a count takes 72.
+/// Maximum size of a run of packets that is counted as sent together. Smaller than a kernel socket buffer, while each
+/// run costs 72 bytes of bookkeeping.
 const COUNTED_BYTES: usize = 4 << 10;
 
-/// See the module.
+/// The output buffer of one MQTT connection.
 pub struct Output {
     version: Version,
-    /// Largest packet that the client takes.
+    /// The client's Maximum Packet Size, in bytes.
     packet_max: u32,
     ready: BytesMut,
-    /// What is in `ready`.
+    /// Packet counts for the bytes in `ready`, for the metrics.
     counts: Counts,
     held: VecDeque<Held>,
     held_bytes: usize,
-    /// CONNACK does not wait any more.
+    /// Whether CONNACK has been released for sending.
     greeted: bool,
     unflushed: bool,
-    /// Since when the peer has taken nothing.
+    /// Time since which writes have made no progress.
     stalled: Option<Instant>,
-    /// For what waits beyond [`FREE_BYTES`], and when that has to be gone.
+    /// Memory reserved for output beyond [`FREE_BYTES`]. The client must read that output by `drain_deadline`.
     lease: Lease,
     taken_by: Option<Instant>,
-    /// What the next message costs, for which there was no room.
+    /// Size of the next message, if it did not fit into the last allowance.
     needs: Option<usize>,
-    /// When it is tried again.
+    /// Time of the next delivery attempt after one found no capacity.
     starved: Option<Instant>,
 }
 
-/// What may be taken for a client now.
+/// The amount of output that may be fetched from the broker now.
 #[derive(Clone, Copy, Debug)]
 pub struct Room {
-    /// About so much.
+    /// Approximate total size in bytes.
     pub bytes: usize,
-    /// And nothing larger than this.
+    /// Maximum size of a single message in bytes.
     pub largest: usize,
 }
 
-/// Encoded packets that may leave once everything up to `after` is on disk.
+/// Encoded packets that may be sent once the journal is durable up to `after`.
 struct Held {
     after: Position,
     bytes: BytesMut,
     counts: Counts,
 }
 
-/// How many packets there are in a run of bytes, and what is left of the bytes; in order.
+/// A queue of byte runs in the output buffer, each with its unwritten length and its packet counts.
 #[derive(Debug, Default)]
 struct Counts(VecDeque<(usize, Tally)>);
 
@@ -101,7 +104,7 @@ impl Counts {
         }
     }
 
-    /// So many bytes have gone.
+    /// Records that `bytes` bytes were written, and counts the packets of every completed run as sent.
     fn gone(&mut self, mut bytes: usize, counters: &Counters) {
         while let Some((left, tally)) = self.0.front_mut() {
             if bytes < *left {
@@ -116,7 +119,7 @@ impl Counts {
 }
 
 impl Output {
-    /// `going`: what all connections have for what waits for their sockets.
+    /// Creates an empty output buffer that reserves memory from `going`, the budget shared by all connections.
     pub fn new(version: Version, packet_max: u32, going: &Budget) -> Self {
         Self {
             version,
@@ -139,8 +142,10 @@ impl Output {
         self.ready.len() + self.held_bytes
     }
 
-    /// Takes the share for a turn of deliveries, or for one message where [`Output::settle`] was told what it needs. `None`: there
-    /// is no room at present.
+    /// Reserves memory for one round of deliveries, or for the single large message reported to
+    /// [`Output::shrink_reservation`].
+    ///
+    /// Returns `None` if no memory is available.
     pub fn make_room(&mut self) -> Option<Room> {
         let room = self.room();
         self.starved = if room.is_none() { Some(Instant::now() + STARVED) } else { None };
@@ -150,11 +155,12 @@ impl Output {
     fn room(&mut self) -> Option<Room> {
         let bytes = self.bytes();
         if let Some(needs) = self.needs {
-            // What a message costs is more than its packet has, by far where it has many properties.
+            // Cap the reservation at the largest packet size, because a message with many properties costs far more
+            // than its encoded size.
             self.lease.resize((bytes + needs.min(PACKET_BYTES_MAX)).saturating_sub(FREE_BYTES)).ok()?;
             return Some(Room { bytes: needs, largest: needs });
         }
-        // What is taken ends with the first packet that goes beyond it.
+        // Reserve double, because a round of deliveries may overshoot its allowance by one packet.
         if self.lease.resize(2 * BYTES_MAX).is_ok() {
             return Some(Room { bytes: BYTES_MAX.saturating_sub(bytes), largest: BYTES_MAX });
         }
@@ -162,32 +168,34 @@ impl Output {
         (free > 0).then_some(Room { bytes: free, largest: free })
     }
 
-    /// When more may be taken for the client again, if there was no room.
+    /// Returns the time of the next delivery attempt, if deliveries are currently paused.
     pub fn starved(&self) -> Option<Instant> {
         self.starved.filter(|again| *again > Instant::now())
     }
 
-    /// There is no room for what is next, elsewhere.
+    /// Pauses deliveries for [`QUEUE_RETRY_DELAY`] because the broker is holding output back.
     pub fn wait(&mut self) {
         self.starved = Some(Instant::now() + LATER);
     }
 
-    /// Whether there was no room, a moment ago.
+    /// Returns `true` while deliveries are paused for lack of capacity.
     pub fn is_starved(&self) -> bool {
         self.starved().is_some()
     }
 
-    /// Keeps of the share what is needed now. `needs`: what the next message costs, which alone is too large for what was taken.
+    /// Shrinks the reservation to the buffered output. `needs` is the size of the next message if it exceeded the
+    /// allowance on its own.
     pub fn settle(&mut self, needs: Option<usize>) {
         self.needs = needs;
         let beyond = self.bytes().saturating_sub(FREE_BYTES);
-        // It has more than that, or it is a few answers.
+        // Ignoring failure is safe: this either shrinks the reservation or covers only a few small replies.
         let _ = self.lease.resize(beyond);
         let seconds = (beyond / TAKEN_BYTES_PER_S) as u64;
         self.taken_by = (beyond > 0).then(|| Instant::now() + TAKEN_AFTER + Duration::from_secs(seconds));
     }
 
-    /// A packet that promises nothing, such as PINGRESP: it overtakes what waits for the disk, but not CONNACK [MQTT-3.2.0-1].
+    /// Queues a packet that confirms nothing durable, such as PINGRESP. It overtakes deferred replies, but not CONNACK
+    /// [MQTT-3.2.0-1].
     pub fn at_once(&mut self, mut packet: Packet) -> Result<(), EncodeError> {
         if !self.greeted {
             return self.in_order(std::slice::from_mut(&mut packet), None);
@@ -198,7 +206,8 @@ impl Output {
         Ok(())
     }
 
-    /// Packets that leave after all earlier ones; `after`: not before this is on disk.
+    /// Queues `packets` behind all earlier ones. With `after`, they are deferred until that journal position is
+    /// durable.
     pub fn in_order(&mut self, packets: &mut [Packet], after: Option<Position>) -> Result<(), EncodeError> {
         if let Some(after) = after
             && self.held.back().is_none_or(|last| last.after < after)
@@ -206,7 +215,7 @@ impl Output {
             self.held.push_back(Held { after, bytes: BytesMut::new(), counts: Counts::default() });
         }
         let waits = !self.held.is_empty();
-        // What has nothing to wait for still waits for its turn.
+        // Even packets that need no sync go behind deferred ones, to preserve the order.
         let (to, counts) = match self.held.back_mut() {
             Some(last) => (&mut last.bytes, &mut last.counts),
             None => (&mut self.ready, &mut self.counts),
@@ -225,7 +234,7 @@ impl Output {
         Ok(())
     }
 
-    /// Lets go what waited for what is on disk now.
+    /// Releases the deferred packets whose journal position is now durable.
     pub fn release(&mut self, durable: Position) {
         while self.held.front().is_some_and(|h| h.after <= durable)
             && let Some(held) = self.held.pop_front()
@@ -241,18 +250,18 @@ impl Output {
         }
     }
 
-    /// What must be on disk before the next answer may leave.
+    /// Returns the journal position that the oldest deferred reply is waiting for.
     pub fn waits_for(&self) -> Option<Position> {
         self.held.front().map(|h| h.after)
     }
 
-    /// Gives up what waits for the disk.
+    /// Discards all deferred packets.
     pub fn give_up_held(&mut self) {
         self.held.clear();
         self.held_bytes = 0;
     }
 
-    /// Discards everything: the client cannot be reached any more.
+    /// Discards all output, because the client is no longer reachable.
     pub fn discard(&mut self) {
         self.give_up_held();
         (self.ready, self.counts, self.unflushed) = (BytesMut::new(), Counts::default(), false);
@@ -260,30 +269,30 @@ impl Output {
         let _ = self.lease.resize(0);
     }
 
-    /// Whether CONNACK, which is the first packet of all, was not held back.
+    /// Returns `true` once CONNACK, which must be the first packet, has been released for sending.
     pub fn has_greeted(&self) -> bool {
         self.greeted
     }
 
-    /// Whether there is room for more.
+    /// Returns `true` if the buffered output is below this connection's limit.
     pub fn has_room(&self) -> bool {
         let most = if self.lease.held() > 0 { BYTES_MAX } else { FREE_BYTES };
         self.bytes() < most
     }
 
-    /// Whether bytes wait for the socket.
+    /// Returns `true` if all released output has been written and flushed.
     pub fn is_written(&self) -> bool {
         self.ready.is_empty() && !self.unflushed
     }
 
-    /// When the peer is given up for not reading.
+    /// Returns the time at which the client is disconnected for not reading.
     pub fn deadline(&self) -> Option<Instant> {
-        // While answers wait for the disk it is not the peer's fault.
+        // The drain deadline does not apply while replies wait for the disk, which is not the client's fault.
         let taken_by = self.taken_by.filter(|_| self.held.is_empty());
         self.stalled.map(|since| since + STALL_MAX).into_iter().chain(taken_by).min()
     }
 
-    /// Writes what may leave. Ready: all of it is with the kernel.
+    /// Writes and flushes the released output. Completes when the kernel has all of it.
     pub fn poll_write(
         &mut self,
         stream: &mut Transport,
@@ -305,7 +314,7 @@ impl Output {
             self.stalled = None;
             self.unflushed = true;
         }
-        // An idle connection holds no buffer.
+        // Free the buffers, so that an idle connection holds no memory.
         (self.ready, self.counts) = (BytesMut::new(), Counts::default());
         if self.held_bytes == 0 && self.taken_by.take().is_some() {
             let _ = self.lease.resize(0);
@@ -404,7 +413,7 @@ mod tests {
         assert!(!output.has_greeted(), "then DISCONNECT may not come either [MQTT-3.14.0-1]");
     }
 
-    /// What promises something that is not on disk is not sent, and not counted as sent.
+    /// An acknowledgment for data that is not on disk is neither sent nor counted as sent.
     #[tokio::test]
     async fn what_is_given_up_is_not_counted() {
         let ([first, second], counters) = (positions(), counters());
@@ -416,7 +425,7 @@ mod tests {
         let (mut server, _client) = pair().await;
         std::future::poll_fn(|cx| output.poll_write(&mut server, cx, &counters)).await.unwrap();
         assert_eq!((counters.totals().packets_out, counters.totals().bytes_out), (2, 8));
-        // Counted as they go.
+        // Packets are counted as they are written.
         output.in_order(&mut vec![puback(3); 3_000], None).unwrap();
         assert_eq!(output.counts.0.len(), 3);
         output.counts.gone(1_025 * 4, &counters);

@@ -1,4 +1,5 @@
-//! From the socket to the broker and towards the disk: as much as there is at once.
+//! Reads and decodes a client's packets in batches, applies quotas, and passes the packets to the broker and the
+//! outbox.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -24,62 +25,65 @@ use tidegate_mqtt::broker::{EventName, Published, Unstored};
 use tidegate_mqtt::packet::{Decoder, Packet, PacketError, PacketId, QoS, Reason, Version};
 use tidegate_storage::journal::Position;
 
-/// Most bytes read at once.
+/// Maximum number of bytes in one socket read.
 const READ_BYTES: usize = 64 << 10;
 
-/// The beginning of a packet up to this size needs no share of the memory for all: the packets of most clients.
+/// Size up to which a partial packet needs no memory reservation, in bytes. Most clients' packets are smaller.
 pub(super) const INPUT_FREE_BYTES: usize = 4 << 10;
 
-/// A packet that is larger must be there after this time, and a second more for each KiB of it that has come: what is held for it
-/// is not there for others. A modem of 9600 bit/s is faster.
+/// Time in which a large packet must arrive, plus one second per KiB received, because it holds shared memory. Even a
+/// 9600 bit/s modem is fast enough.
 const PACKET_TIME: Duration = Duration::from_secs(60);
 const PACKET_BYTES_PER_S: usize = 1 << 10;
 
-/// What a packet costs in memory while it waits, besides its bytes.
+/// Memory overhead of a decoded packet while it waits, in bytes.
 const PACKET_BYTES: usize = 256;
 
-/// A client that sends more than it may is not read for a while: that slows it down and loses nothing. One of 5.0 whose
-/// message would have to wait for longer than this is told instead (0x97, MQTT 5.0 §4.9 leaves it to the server): its PINGREQ
-/// stands behind, and other messages. One of 3.1.1 cannot be told and waits.
+/// Maximum time that an MQTT 5.0 message waits for quota before it is rejected with 0x97 (§4.9 leaves this to the
+/// server).
+///
+/// A client over its quota is normally slowed by pausing reads, which loses nothing but also delays its PINGREQ and
+/// other messages. MQTT 3.1.1 has no way to reject a message, so those clients always wait.
 const RATE_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Longest pause before a paused client is looked at again.
+/// Maximum pause before a throttled client's quota is checked again.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 thread_local! {
-    /// What a read fills before it is known whose it is: so that ten thousand idle connections hold no buffer.
+    /// Per-thread read buffer, so that thousands of idle connections do not each need their own.
     static SCRATCH: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into());
 }
 
-/// Longest time for which one client has the broker for itself, but for what a single packet takes: a read can bring thousands
-/// of packets, and each of them can concern thousands of messages or subscribers.
+/// Maximum time that one client holds the broker's lock, checked between packets.
+///
+/// One read can contain thousands of packets, and each can affect thousands of messages or subscribers.
 const TURN_MAX: Duration = Duration::from_millis(2);
 
-/// Most packets that are decoded at once; the others wait as bytes: 64 KiB can be 32,768 packets, which take twenty times as much
-/// memory.
+/// Maximum number of packets decoded in one batch. A 64 KiB read can hold 32,768 packets, which need twenty times as
+/// much memory once decoded.
 const PACKETS_MAX: usize = 256;
 
-/// Packets of a client that sends more than it may, or that had its turn, and when they are looked at again.
+/// Decoded packets that are held back because the client exceeded its quota or its time under the broker's lock.
 pub struct Paused {
-    /// Judged by the quota; they come first.
+    /// Packets that have passed the quota check. They precede those in `packets`.
     weighed: VecDeque<Weighed>,
     packets: VecDeque<Packet>,
     fault: Option<PacketError>,
     pub until: Instant,
-    /// When they were read.
+    /// Time at which the packets were read.
     since: Instant,
-    /// What they cost in memory, and their share of it for as long as they wait.
+    /// Estimated memory of the packets, which `reservation` covers while they wait.
     bytes: usize,
     lease: Option<Lease>,
 }
 
 impl Paused {
-    /// Whether DISCONNECT is next.
+    /// Returns `true` if the next packet to process is a DISCONNECT.
     pub fn is_at_disconnect(&self) -> bool {
         self.weighed.front().is_some_and(|next| matches!(next.packet, Packet::Disconnect(_)))
     }
 
-    /// Whether DISCONNECT is among the packets.
+    /// Returns `true` if any waiting packet is a DISCONNECT.
     pub fn has_disconnect(&self) -> bool {
         self.all().any(|packet| matches!(packet, Packet::Disconnect(_)))
     }
@@ -89,13 +93,13 @@ impl Paused {
     }
 }
 
-/// A packet, and what the quota says to it.
+/// A packet with the result of its quota check.
 struct Weighed {
     packet: Packet,
     over: Option<Wait>,
 }
 
-/// A message that the broker has taken.
+/// A new message that the broker has accepted and that may need forwarding.
 struct New {
     message: Arc<Message>,
     name: Option<EventName>,
@@ -103,7 +107,7 @@ struct New {
     id: Option<PacketId>,
 }
 
-/// Appends what there is to `input`; 0: the client has closed.
+/// Reads available data and appends it to `input`. Returns 0 if the client has closed the connection.
 pub fn poll_read(stream: &mut Transport, cx: &mut Context<'_>, input: &mut BytesMut) -> Poll<io::Result<usize>> {
     SCRATCH.with_borrow_mut(|scratch| {
         let mut buf = ReadBuf::new(scratch);
@@ -128,7 +132,7 @@ impl Connection {
         self.decode();
     }
 
-    /// Takes in what has been read; at the beginning that is what came with CONNECT.
+    /// Decodes and processes the buffered input, which initially is the data that followed CONNECT.
     pub(super) fn decode(&mut self) {
         let mut packets = VecDeque::new();
         let before = self.input.len();
@@ -144,7 +148,7 @@ impl Connection {
                 Err(fault) => break Some(fault),
             }
         };
-        // What is left of a read must not keep all of it alive.
+        // Copy a small remainder, so that it does not keep the whole read buffer alive.
         if self.input.len() <= INPUT_FREE_BYTES {
             self.input = BytesMut::from(&self.input[..]);
         }
@@ -153,14 +157,14 @@ impl Connection {
         }
         let bytes = before - self.input.len() + PACKET_BYTES * packets.len();
         if fault.is_none() && !self.share_memory() {
-            return self.end(Reason::SERVER_BUSY, "too many large packets at once; send it again later");
+            return self.end(Reason::SERVER_BUSY, "too many large packets are being received concurrently; retry later");
         }
         let now = self.heard;
         let weighed = VecDeque::new();
         self.admit(Paused { weighed, packets, fault, until: now, since: now, bytes, lease: None }, now);
     }
 
-    /// The memory that the beginning of a large packet takes is counted.
+    /// Reserves memory for a large partial packet. Returns `false` if the inbound budget is exhausted.
     fn share_memory(&mut self) -> bool {
         self.input_lease = None;
         if self.coming_bytes() <= INPUT_FREE_BYTES {
@@ -168,7 +172,8 @@ impl Connection {
             return true;
         }
         self.packet_since.get_or_insert(self.heard);
-        // A buffer doubles when it grows. Counted like that, a packet of the largest size would never fit.
+        // The buffer doubles as it grows. Shrink it to the packet's size, or a maximum-size packet would never fit the
+        // budget.
         let wanted = Decoder::packet_bytes(&self.input).map_or(usize::MAX, |packet| packet.saturating_add(READ_BYTES));
         if self.input.capacity() > wanted && self.input.len() <= wanted {
             let mut smaller = BytesMut::with_capacity(wanted);
@@ -181,18 +186,18 @@ impl Connection {
         granted
     }
 
-    /// Returns how much has come of the packet that is coming, with what was thrown away of it.
+    /// Returns how many bytes of the current partial packet have arrived, including discarded ones.
     fn coming_bytes(&self) -> usize {
         self.input.len() + self.decoder.discarded()
     }
 
-    /// When the packet that is coming must be there.
+    /// Returns the deadline for completing the current large partial packet.
     pub(super) fn packet_due(&self) -> Option<Instant> {
         let grace = Duration::from_secs((self.coming_bytes() / PACKET_BYTES_PER_S) as u64);
         self.packet_since.map(|since| since + PACKET_TIME + grace)
     }
 
-    /// Goes on with what was read and not taken in.
+    /// Resumes processing input that was read earlier but held back.
     pub(super) fn resume(&mut self) {
         self.heard = Instant::now();
         match self.paused.take() {
@@ -201,12 +206,14 @@ impl Connection {
         }
     }
 
-    /// Takes in what the quota allows, in order; a client that sends more is not read until the rest is allowed too.
+    /// Processes packets in order as far as the quota allows. Reading pauses until the remaining packets fit the quota
+    /// too.
     fn admit(&mut self, mut work: Paused, now: Instant) {
         let until = self.final_read.as_ref().map_or(work.since + RATE_WAIT_MAX, |last| last.until.into());
         let patience = until.saturating_duration_since(now);
         let version = self.decoder.version();
-        // Nobody is told of a message with QoS 0. In a final read it must not hold up the DISCONNECT behind it.
+        // In a final read, drop over-quota QoS 0 messages. They need no reply and must not delay a DISCONNECT behind
+        // them.
         let tells = |qos| version == Some(Version::V5) || self.final_read.is_some() && qos == QoS::AtMostOnce;
         let mut pause = None;
         while let Some(packet) = work.packets.pop_front() {
@@ -230,7 +237,7 @@ impl Connection {
             self.take_in(&mut work.weighed, now);
         }
         if self.end.is_none() && (pause.is_some() || !work.weighed.is_empty()) {
-            // After a turn the others come first.
+            // If only the lock time ran out, resume as soon as other tasks have run.
             work.until = if work.weighed.is_empty() { now + pause.unwrap_or_default() } else { now };
             self.answer_pings(&mut work.packets);
             if work.weighed.front().is_some_and(|first| grows(&first.packet)) && !self.seat.journal().has_room() {
@@ -238,12 +245,12 @@ impl Connection {
                 self.room = Some(Box::pin(async move { journal.room().await }));
                 self.answer_weighed_pings(&mut work.weighed);
             }
-            // Who only had its turn waits for a moment.
+            // A client that merely yielded the lock resumes immediately, so it needs no reservation.
             let waits = work.until > now || self.room.is_some();
             if waits && work.lease.is_none() && work.bytes > INPUT_FREE_BYTES {
                 let mut lease = self.shared.coming.lease_of(&self.identity.sender());
                 if lease.grow(work.bytes).is_err() {
-                    return self.end(Reason::SERVER_BUSY, "too much has to wait at once; send it again later");
+                    return self.end(Reason::SERVER_BUSY, "too many packets are waiting to be processed; retry later");
                 }
                 work.lease = Some(lease);
             }
@@ -258,8 +265,9 @@ impl Connection {
         }
     }
 
-    /// The connection ends before these packets were taken in. Of them only DISCONNECT counts, which discards the will
-    /// [MQTT-3.14.4-3]; messages with QoS 0 are lost.
+    /// Drops packets that were still unprocessed when the connection closed.
+    ///
+    /// Only a DISCONNECT is still applied, because it discards the will [MQTT-3.14.4-3]. QoS 0 messages are lost.
     pub(super) fn give_up(&mut self, work: &Paused) {
         if let Some(disconnect) = work.all().find(|packet| matches!(packet, Packet::Disconnect(_))) {
             self.seat.turn(|turn| turn.packet(disconnect.clone()));
@@ -276,13 +284,13 @@ impl Connection {
         }
     }
 
-    /// So that a client that is held up does not take the gateway for dead.
+    /// Answers PINGREQs out of order, so that a throttled client does not consider the gateway dead.
     fn answer_pings(&mut self, packets: &mut VecDeque<Packet>) {
         packets.retain(|packet| {
             let ping = matches!(packet, Packet::Pingreq);
             if ping {
                 self.shared.counters.packet_in(packet);
-                // Four bytes always fit.
+                // Encoding a PINGRESP cannot fail.
                 let _ = self.output.at_once(Packet::Pingresp);
             }
             !ping
@@ -296,7 +304,8 @@ impl Connection {
         self.answer_pings(&mut pings);
     }
 
-    /// Gives packets to the broker under one lock, as many as [`TURN_MAX`] allows, and the messages among them to the disk.
+    /// Passes packets to the broker under one lock for up to [`LOCK_HOLD_MAX`], then forwards the new messages to the
+    /// outbox.
     fn take_in(&mut self, packets: &mut VecDeque<Weighed>, now: Instant) {
         let (counters, output, refused) = (&self.shared.counters, &mut self.output, &mut self.refused);
         let guard = &mut self.guard;
@@ -306,7 +315,7 @@ impl Connection {
         let (mut new, effects) = self.seat.turn(|turn| {
             let (mut new, begun) = (Vec::new(), Instant::now());
             let may_take = |packet: &Packet, new: &[New]| match packet {
-                // See `Connection::may_go_on`.
+                // DISCONNECT waits until all messages are submitted. See `Connection::may_resume`.
                 Packet::Disconnect(_) => are_handed_over && new.is_empty(),
                 packet => room || !grows(packet),
             };
@@ -317,7 +326,7 @@ impl Connection {
                 counters.packet_in(&packet);
                 goodbye = matches!(packet, Packet::Disconnect(_));
                 match (packet, over) {
-                    // Nothing that hangs may keep this from the client. Four bytes always fit.
+                    // PINGRESP bypasses the broker, so that a stalled disk cannot delay it. Encoding it cannot fail.
                     (Packet::Pingreq, _) => drop(output.at_once(Packet::Pingresp)),
                     (Packet::Publish(publish), Some(wait)) => {
                         let (qos, id) = (publish.qos, publish.packet_id);
@@ -343,8 +352,8 @@ impl Connection {
                     (packet, _) => turn.packet(packet),
                 }
                 if goodbye || turn.is_over() {
-                    // Before the broker's lock is released: the client's next connection would find nobody to replace, and
-                    // its place still taken.
+                    // Release the connection slot while the broker is still locked. Otherwise the client's next
+                    // connection would find no connection to replace, but the slot still taken.
                     *guard = None;
                     packets.clear();
                 }
@@ -358,10 +367,10 @@ impl Connection {
             self.count_refused(topic, *qos, *id, why);
         }
         let after = effects.after;
-        // It will come back with the same, and should not at once.
+        // The client will reconnect and resend the same packet, so delay the close.
         let full = matches!(effects.close, Some((Reason::QUOTA_EXCEEDED, _)));
         if effects.unkept.is_some() {
-            // Never acknowledged, so they come again.
+            // QoS 1 and 2 messages are not acknowledged in this case, so the client resends them.
             new.retain(|message| message.id.is_none());
         }
         self.take_effect(effects);
@@ -376,7 +385,8 @@ impl Connection {
         }
     }
 
-    /// Makes events of the messages, one append for each lane. Those that stay here, or are refused, are done with.
+    /// Converts messages into events and starts one append per lane. Local and rejected messages are completed
+    /// immediately.
     fn send_up(&mut self, new: Vec<New>, after: Option<Position>, now: Instant) {
         let mut done: Vec<(PacketId, Result<(), Unstored>)> = Vec::new();
         let mut loads: Vec<Load> = Vec::new();
@@ -406,7 +416,8 @@ impl Connection {
                 Ok(Some(at)) => {
                     loads[at].carries(qos, id);
                     if name.is_some() {
-                        // Its name may have been written for an earlier connection.
+                        // The event ID may have been journaled by an earlier connection, so fall back to the journal's
+                        // current end.
                         loads[at].after = loads[at].after.or(after).or_else(|| self.appended());
                     }
                 }
@@ -430,7 +441,7 @@ impl Connection {
         }
     }
 
-    /// Everything that the journal has been given.
+    /// Returns the position of the last record appended to the journal.
     fn appended(&self) -> Option<Position> {
         self.seat.journal().append::<&[u8]>(&[]).ok()
     }
@@ -442,13 +453,13 @@ impl Connection {
             return self.flights.push(load, now, lease);
         }
         let text =
-            "too many messages are in memory on their way to the disk; nothing was stored, send it again in a moment";
+            "too many messages are waiting in memory for the disk; nothing was stored, retry shortly";
         let refused = Refused { reason: Reason::QUOTA_EXCEEDED, text: text.to_owned(), why: Why::Busy };
         self.flights.refuse(load, now, lease, refused);
     }
 }
 
-/// Whether what is alive may grow by it: then it waits until the journal has room. What makes less of it never waits.
+/// Returns `true` if `packet` can grow the broker's persistent state, and must therefore wait for journal capacity.
 fn grows(packet: &Packet) -> bool {
     match packet {
         Packet::Publish(publish) => publish.qos != QoS::AtMostOnce || publish.retain,

@@ -1,4 +1,5 @@
-//! A device answers a command: the message is acknowledged once the answer is on its way upstream and the command is over.
+//! Handles command results that devices publish over MQTT. A result is acknowledged once it is in the outbox and the
+//! command has finished.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,14 +13,14 @@ use crate::ingest::mqtt::upstream::{Refused, Why};
 use tidegate_mqtt::broker::record::Message;
 use tidegate_mqtt::packet::{PacketId, QoS, Reason};
 
-/// Answers under way per connection, from which on nothing more is read.
+/// Number of in-flight command results per connection at which reading pauses.
 const RESULTS_MAX: usize = 32;
 
-/// Answers under way: none for nearly all connections, so nothing is allocated for none.
+/// A connection's in-flight command results. Nearly always empty, in which case nothing is allocated.
 #[derive(Default)]
 pub struct Results(Vec<Pin<Box<dyn Future<Output = Settled> + Send>>>);
 
-/// What became of an answer.
+/// The outcome of storing one command result.
 pub struct Settled {
     topic: Arc<str>,
     qos: QoS,
@@ -28,17 +29,15 @@ pub struct Settled {
 }
 
 impl Results {
-    /// Whether nothing is under way.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether more may be read.
     pub fn has_room(&self) -> bool {
         self.0.len() < RESULTS_MAX
     }
 
-    /// Waits for any of them: the broker puts the acknowledgements in order.
+    /// Polls for any completed result. Order does not matter, because the broker orders the acknowledgments.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Settled> {
         for at in 0..self.0.len() {
             if let Poll::Ready(settled) = self.0[at].as_mut().poll(cx) {
@@ -51,7 +50,7 @@ impl Results {
 }
 
 impl Connection {
-    /// `false`: the message is no answer to a command.
+    /// Starts storing `message` if it is a command result. Returns `false` for any other message.
     pub(super) fn answers_command(&mut self, message: &Message, qos: QoS, id: Option<PacketId>) -> bool {
         let Some((device, command)) = self.shared.commands.result_topic(&message.topic) else { return false };
         let (commands, topic, payload) = (self.shared.commands.clone(), message.topic.clone(), message.payload.clone());
@@ -76,20 +75,20 @@ impl Connection {
     }
 }
 
-/// What no repetition makes better is logged and acknowledged: a client of 3.1.1 would otherwise be cut off and send it again
-/// without end.
+/// Stores a command result. Permanent failures are logged and acknowledged, because an MQTT 3.1.1 client would
+/// otherwise be disconnected and resend forever.
 async fn settle(commands: &Commands, device: &str, id: &str, payload: &[u8]) -> Result<(), Refused> {
     let outcome = match answer::parse(payload) {
         Ok(outcome) => outcome,
         Err(reason) => {
-            tracing::warn!(device, command = id, reason, "an answer to a command is not understood, and dropped");
+            tracing::warn!(device, command = id, reason, "dropped a command result that cannot be parsed");
             return Ok(());
         }
     };
     match commands.answer(device, id, &outcome).await {
         Ok(_) => Ok(()),
         Err(CommandError::Unknown { .. }) => {
-            tracing::info!(device, command = id, "an answer to a command that is not known is dropped");
+            tracing::info!(device, command = id, "dropped a result for an unknown command");
             Ok(())
         }
         Err(e) => Err(refused(&e)),

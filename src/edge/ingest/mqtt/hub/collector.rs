@@ -1,4 +1,4 @@
-//! The broker in numbers for /metrics, read when somebody asks.
+//! Exports the broker's statistics as Prometheus metrics, reading them at scrape time.
 
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -9,7 +9,7 @@ use prometheus_client::metrics::{MetricType, counter::Counter};
 use super::Hub;
 use tidegate_mqtt::broker::Counts;
 
-/// Shows [`Counts`].
+/// Prometheus collector for the broker's [`Counts`].
 pub struct Collector(Hub);
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -20,19 +20,18 @@ struct Reason {
 type Source = (&'static str, &'static str, fn(&Counts) -> usize);
 
 const GAUGES: [Source; 9] = [
-    ("mqtt_sessions", "Sessions, with and without a connection", |c| c.sessions),
+    ("mqtt_sessions", "Sessions, both connected and offline", |c| c.sessions),
     ("mqtt_subscriptions", "Subscriptions, shared ones included", |c| c.subscriptions),
     ("mqtt_shared_subscriptions", "Shared subscriptions", |c| c.shared_subscriptions),
     ("mqtt_retained_messages", "Retained messages", |c| c.retained),
     ("mqtt_retained_bytes", "Bytes of retained messages", |c| c.retained_bytes),
-    ("mqtt_queued_messages", "Messages that wait in sessions", |c| c.queued),
-    ("mqtt_queued_bytes", "Bytes of messages that wait in sessions", |c| c.queued_bytes),
-    ("mqtt_pot_bytes", "Bytes that wait beyond what each connection is guaranteed", |c| c.pot_bytes),
-    ("mqtt_held_bytes", "Bytes of sessions besides messages, beyond what each has for itself", |c| c.held_bytes),
+    ("mqtt_queued_messages", "Messages queued in sessions", |c| c.queued),
+    ("mqtt_queued_bytes", "Bytes of messages queued in sessions", |c| c.queued_bytes),
+    ("mqtt_queue_budget_used_bytes", "Queued bytes beyond each connection's guaranteed allowance", |c| c.pot_bytes),
+    ("mqtt_session_state_bytes", "Bytes of session state other than messages, beyond each session's allowance", |c| c.held_bytes),
 ];
 
 impl Collector {
-    /// For this hub's broker.
     pub fn new(hub: Hub) -> Self {
         Self(hub)
     }
@@ -56,7 +55,7 @@ impl prometheus_client::collector::Collector for Collector {
             ("mqtt_sessions_expired", "Sessions that expired", counts.sessions_expired),
             (
                 "mqtt_sessions_evicted",
-                "Sessions of absent clients that were ended for new ones",
+                "Offline sessions that were ended to make room for new ones",
                 counts.sessions_evicted,
             ),
         ] {
@@ -74,7 +73,7 @@ impl prometheus_client::collector::Collector for Collector {
         ] {
             dropped.get_or_create(&Reason { reason }).inc_by(n);
         }
-        let help = "Messages that did not reach a subscriber, or were not taken, by reason";
+        let help = "Messages that were not delivered to a subscriber or not accepted, by reason";
         dropped.encode(to.encode_descriptor("mqtt_dropped", help, None, MetricType::Counter)?)
     }
 }

@@ -1,4 +1,4 @@
-//! What waits for devices, retained for those that speak MQTT.
+//! Publishes waiting commands and device configurations as retained MQTT messages.
 
 use std::sync::Arc;
 
@@ -12,7 +12,8 @@ use tidegate_mqtt::broker::record::Message;
 use tidegate_mqtt::packet::{Properties, QoS};
 
 impl Publisher for Hub {
-    /// Not kept on disk: the commands' journal is the truth, and publishes all of it anew at every start.
+    /// Publishes without persisting, because the command journal is authoritative and republishes everything at
+    /// startup.
     fn publish(&self, retained: Retained) -> BoxFuture<'_, Result<(), String>> {
         let message = self.message(retained);
         async move { Hub::publish(self, message, false).await.map_err(|e| e.to_string()) }.boxed()
@@ -24,7 +25,7 @@ impl Publisher for Hub {
         effects.unkept.map_or(Ok(()), |e| Err(e.to_string()))
     }
 
-    /// Subscribers are not told: an empty message on a command's topic could be taken for a command.
+    /// Removes a retained message without notifying subscribers, which could mistake an empty message for a command.
     fn clear(&self, topic: String) -> BoxFuture<'_, Result<(), String>> {
         let topic: Arc<str> = topic.into();
         let effects = self.own(|broker, _| {

@@ -1,4 +1,4 @@
-//! A connection's place at the broker, and what it says to it.
+//! Gives a connection access to the shared broker.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use tidegate_mqtt::broker::{Broker, ConnectionId, Published, Reaction, Unstored,
 use tidegate_mqtt::packet::{Connect, Packet, PacketId, Publish, Reason};
 use tidegate_storage::journal::Journal;
 
-/// A connection's place at the broker. When it is dropped the connection is over, whatever the cause.
+/// A connection's registration with the broker. Dropping it tells the broker that the connection has closed.
 pub struct Seat {
     pub(super) hub: Hub,
     pub(super) connection: ConnectionId,
@@ -19,13 +19,16 @@ pub struct Seat {
 }
 
 impl Seat {
-    /// Says something to the broker, all of it under one lock.
+    /// Runs `work` while holding the broker's lock, and returns its result with the accumulated effects.
     pub fn turn<T>(&self, work: impl FnOnce(&mut Turn<'_>) -> T) -> (T, Effects) {
         self.hub.turn(self.connection, work)
     }
 
-    /// Connects. The client's previous connection first takes in what it had received: messages, and the DISCONNECT that discards
-    /// its will and can end its session [MQTT-3.14.4-3]. After `until` this is not waited for any more.
+    /// Passes a CONNECT to the broker, after waiting up to `until` for the client's previous connection to process its
+    /// input.
+    ///
+    /// That input may contain messages, and a DISCONNECT that discards the will and can end the session
+    /// [MQTT-3.14.4-3].
     pub async fn connect(&self, connect: Connect, who: Who, until: Instant) -> Effects {
         let (client_id, owner) = (connect.client_id.clone(), who.owner.clone());
         let (mut connecting, mut caught_up) = (Some((connect, who)), None);
@@ -46,18 +49,18 @@ impl Seat {
         }
     }
 
-    /// The client is gone, but some of what it sent is still being stored: the seat is kept for as long as that takes.
+    /// Tells the broker that the client has disconnected, while keeping the handle to report appends that are still in
+    /// flight.
     pub fn leave(&self) {
         self.hub.own(|broker, now| broker.left(now, self.connection));
         self.signal.caught_up();
     }
 
-    /// How others reach this connection.
+    /// Returns the signal through which other tasks notify this connection.
     pub fn signal(&self) -> &Signal {
         &self.signal
     }
 
-    /// Where the records are.
     pub fn journal(&self) -> &Journal {
         self.hub.journal()
     }
@@ -72,64 +75,57 @@ impl Drop for Seat {
     }
 }
 
-/// Inputs for the broker under one lock; what it says to them adds up.
+/// Access to the locked broker for one connection. Accumulates the effects of all calls.
 pub struct Turn<'a> {
     pub(super) broker: &'a mut Broker,
     pub(super) now: Millis,
     pub(super) connection: ConnectionId,
     pub(super) all: Reaction,
-    /// CONNECT is among the inputs.
+    /// Whether a CONNECT was passed to the broker under this lock.
     pub(super) connects: bool,
 }
 
 impl Turn<'_> {
-    /// See [`Broker::connect`].
     pub fn connect(&mut self, connect: Connect, who: Who) {
         self.connects = true;
         let reaction = self.broker.connect(self.now, self.connection, connect, who);
         self.add(reaction);
     }
 
-    /// See [`Broker::publish`].
     pub fn publish(&mut self, publish: Publish) -> Published {
         let (published, reaction) = self.broker.publish(self.now, self.connection, publish);
         self.add(reaction);
         published
     }
 
-    /// See [`Broker::publish_refused`].
     pub fn publish_refused(&mut self, publish: Publish, reason: Reason) -> Published {
         let (published, reaction) = self.broker.publish_refused(self.now, self.connection, publish, reason);
         self.add(reaction);
         published
     }
 
-    /// See [`Broker::publish_oversized`].
     pub fn publish_oversized(&mut self, publish: Publish) -> Option<Arc<str>> {
         let (topic, reaction) = self.broker.publish_oversized(self.now, self.connection, publish);
         self.add(reaction);
         topic
     }
 
-    /// See [`Broker::packet`].
     pub fn packet(&mut self, packet: Packet) {
         let reaction = self.broker.packet(self.now, self.connection, packet);
         self.add(reaction);
     }
 
-    /// See [`Broker::stored`].
     pub fn stored(&mut self, results: &[(PacketId, Result<(), Unstored>)]) {
         let reaction = self.broker.stored(self.now, self.connection, results);
         self.add(reaction);
     }
 
-    /// See [`Broker::take`].
     pub fn take(&mut self, max_bytes: usize, largest: usize) {
         let reaction = self.broker.take(self.now, self.connection, max_bytes, largest);
         self.add(reaction);
     }
 
-    /// Whether the connection must end; then it has nothing more to say.
+    /// Returns `true` if the broker wants the connection closed, so that no more packets should be passed.
     pub fn is_over(&self) -> bool {
         self.all.close.is_some()
     }

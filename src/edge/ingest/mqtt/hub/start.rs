@@ -1,4 +1,4 @@
-//! The broker as the journal has it, at a start.
+//! Restores the broker from its journal at startup.
 
 use std::sync::Arc;
 
@@ -16,12 +16,13 @@ use tidegate_storage::outbox::Recalled;
 
 use super::Hub;
 
-/// Directory of the journal in the data directory.
+/// Name of the session journal's directory within `node.data_dir`.
 const DIR: &str = "mqtt";
 
 impl Hub {
-    /// Opens or makes the journal below `config.node.data_dir`, and restores the broker from it. `gate`: who may still say what is in
-    /// there. Blocks on the disk.
+    /// Opens or creates the journal under `config.node.data_dir` and restores the broker from it, with blocking I/O.
+    ///
+    /// `gate` decides whether the owners of restored wills and retained messages may still publish them.
     pub fn open(config: &EdgeConfig, clock: &Clock, meters: &Meters, gate: &Gate) -> Result<Self, OpenError> {
         let settings = Settings {
             durable: config.outbox.durability == Durability::Disk,
@@ -34,8 +35,8 @@ impl Hub {
         Ok(Self::new(broker, shelf, gate.clone()))
     }
 
-    /// Finds out which QoS 2 messages of the last run the outbox has, of those that nobody was answered. To be called before
-    /// anybody is let in.
+    /// Checks which unacknowledged QoS 2 messages from the previous run are already in the outbox. Must be called
+    /// before clients can connect.
     pub fn resolve(&self, upstream: &Upstream, outbox: &Recalled) {
         let is_stored = |client: &str, name| {
             let named = upstream.named(client, name);

@@ -1,4 +1,4 @@
-//! What the hub does by itself: deadlines, tidying the journal, `$SYS`, wills on their way upstream.
+//! Runs the broker's background tasks: timers, journal compaction, `$SYS` updates and forwarding of wills.
 
 use std::convert::Infallible;
 use std::sync::PoisonError;
@@ -22,46 +22,48 @@ use tidegate_mqtt::packet::QoS;
 use tidegate_storage::journal::{AppendError, Tidy};
 use tidegate_storage::outbox::Outbox;
 
-/// The broker's deadlines are looked at this often at least: the clock of a machine that slept may have stood still.
+/// Maximum interval between checks of the broker's deadlines, because the monotonic clock may stop while the machine is
+/// suspended.
 const TICK_MAX: Duration = Duration::from_secs(60);
 
-/// Bytes of records that are written anew under one lock: a fraction of a millisecond.
+/// Bytes of records that compaction rewrites per lock acquisition, which takes a fraction of a millisecond.
 const TIDY_BYTES: usize = 64 << 10;
 
-/// How often it is looked whether a rewriting that did not fit may fit now.
+/// Interval for checking whether a compaction that exceeded the disk limit would fit now.
 const LESS_EVERY: Duration = Duration::from_secs(1);
 
-/// After this time it is tried all the same: sizes are estimates, and once an hour an SD card bears.
+/// Time after which such a compaction is retried anyway. Sizes are only estimates, and an SD card tolerates one attempt
+/// per hour.
 const TOO_MUCH_MAX: Duration = Duration::from_secs(3600);
 
-/// Wills that are handed to the outbox at once: with their events a megabyte or two.
+/// Maximum number of wills submitted to the outbox together. With their events they need one or two megabytes.
 const TOGETHER_MAX: usize = 1024;
 
-/// How often it is looked at the end whether the last connection is gone.
+/// Interval for checking during shutdown whether the last connection has closed.
 const LAST_EVERY: Duration = Duration::from_millis(20);
 
-/// What the hub's own tasks need.
+/// Dependencies of the broker's background tasks.
 pub struct Work {
-    /// For wills.
+    /// Stores wills in the outbox.
     pub upstream: Upstream,
-    /// For `$SYS`.
+    /// Supplies the traffic totals for `$SYS`.
     pub counters: Counters,
-    /// For `$SYS`.
+    /// Supplies the lane backlogs for `$SYS`.
     pub outbox: Outbox,
-    /// For `$SYS`.
+    /// Supplies the uplink state of each lane for `$SYS`.
     pub links: Links,
-    /// `mqtt.sys_interval`; zero: no `$SYS`.
+    /// Interval between `$SYS` updates (`mqtt.sys_interval`). Zero disables them.
     pub sys_interval: Duration,
 }
 
 impl Hub {
-    /// Starts what the hub does by itself, until `tasks` stops. To be called once.
+    /// Spawns the broker's background tasks, which run until `tasks` stops. Must be called only once.
     pub fn start(&self, tasks: &Tasks, around: Work) {
         let stopping = tasks.stopping();
         let (hub, stop) = (self.clone(), stopping.clone());
         tasks.spawn("mqtt deadlines", async move { until(&stop, hub.deadlines()).await });
         let (hub, stop) = (self.clone(), stopping.clone());
-        tasks.spawn("mqtt journal tidying", async move { until(&stop, hub.tidying()).await });
+        tasks.spawn("mqtt journal compaction", async move { until(&stop, hub.tidying()).await });
         let Work { upstream, counters, outbox, links, sys_interval } = around;
         let unstored = self.0.unstored.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(unstored) = unstored {
@@ -95,11 +97,11 @@ impl Hub {
         }
     }
 
-    /// So that after a restart with a wrong clock nothing expires early or late.
+    /// Saves the clock to the journal, so that nothing expires early or late after a restart with a wrong system clock.
     fn keep_time(&self) {
         let _broker = self.lock();
         if let Err(reason) = self.0.shelf.keep_time() {
-            tracing::debug!(%reason, "the time of MQTT sessions is not written");
+            tracing::debug!(%reason, "cannot save the clock to the MQTT session journal");
         }
     }
 
@@ -115,7 +117,7 @@ impl Hub {
                 continue;
             };
             if let Err(reason) = self.write_anew(tidy).await {
-                tracing::warn!(%reason, "the journal of MQTT sessions could not be tidied; tried again later");
+                tracing::warn!(%reason, "cannot compact the MQTT session journal; retrying later");
                 let over = matches!(&reason, super::Unkept::Append(AppendError::OverShare { .. }));
                 too_much = over.then(|| TooMuch { alive, share: self.journal().share() });
             }
@@ -123,7 +125,8 @@ impl Hub {
         Ok(())
     }
 
-    /// A rewriting that did not fit writes a third of the journal for nothing: the next one waits until it may fit.
+    /// Waits until another compaction is likely to fit the disk limit, because a failed attempt wastes a third of the
+    /// journal in writes.
     async fn wait_for_less(&self, refused: TooMuch) {
         let begun = Instant::now();
         while begun.elapsed() < TOO_MUCH_MAX && !refused.may_fit(self.alive_bytes(), self.journal().share()) {
@@ -144,7 +147,7 @@ impl Hub {
                 self.0.shelf.rewrite(&tidy, &records)?;
                 cursor = next;
             }
-            // Others want the lock, and the disk's queue is bounded.
+            // Let other tasks take the lock, and wait for space in the journal's bounded write queue.
             tidy.room().await;
             tokio::task::yield_now().await;
         }
@@ -153,14 +156,14 @@ impl Hub {
     }
 }
 
-/// What did not fit into the journal's share, and this.
+/// The live size and the disk limit, in bytes, at which a compaction failed for lack of space.
 struct TooMuch {
     alive: u64,
     share: u64,
 }
 
 impl TooMuch {
-    /// Whether there is noticeably less of it now, or more room.
+    /// Returns `true` if the live state has shrunk or the disk limit has grown by more than 1/32.
     fn may_fit(&self, alive: u64, share: u64) -> bool {
         alive < self.alive - self.alive / 32 || share > self.share + self.share / 32
     }
@@ -173,7 +176,7 @@ async fn until(stop: &CancellationToken, work: impl Future<Output = Result<(), I
     }
 }
 
-/// Wills on their way to Pulsar.
+/// The task that forwards published wills to the outbox.
 struct Wills {
     hub: Hub,
     unstored: mpsc::Receiver<(LastWill, Lease)>,
@@ -182,7 +185,7 @@ struct Wills {
 }
 
 impl Wills {
-    /// Until `stop`, and then until the last connection, whose end may leave a will, is gone.
+    /// Forwards wills until `stop` is cancelled and the last connection, whose close may publish a will, is gone.
     async fn run(mut self, stop: CancellationToken) -> Result<(), Infallible> {
         let mut wills = Vec::new();
         loop {
@@ -195,7 +198,8 @@ impl Wills {
             }
         }
         loop {
-            // Looked at before the queue: who leaves after it has left a will before it.
+            // Check before draining the queue: a connection queues its will before it is unregistered, so no will is
+            // missed.
             let last = self.hub.is_empty();
             while let Ok(will) = self.unstored.try_recv() {
                 wills.push(will);
@@ -211,8 +215,10 @@ impl Wills {
         }
     }
 
-    /// In the order in which they came, and with one wait for the disk: a switch that fails leaves thousands, and what clients say when
-    /// they are back must not be stored before that they were gone.
+    /// Stores `wills` in arrival order and waits for the disk only once.
+    ///
+    /// A failed network switch causes thousands of wills, and they must be stored before the messages that the clients
+    /// send after reconnecting.
     async fn store(&self, wills: &mut Vec<(LastWill, Lease)>) {
         let wills = std::mem::take(wills);
         join_all(wills.iter().map(|(will, _)| self.store_one(will))).await;
@@ -225,7 +231,7 @@ impl Wills {
             Ok(true) => Fate::Upstream,
             Ok(false) => Fate::Local,
             Err(refused) => {
-                tracing::warn!(topic = %message.topic, reason = %refused, "a will does not go upstream");
+                tracing::warn!(topic = %message.topic, reason = %refused, "cannot store a will in the outbox; it is not forwarded upstream");
                 Fate::Refused(refused.why)
             }
         };
@@ -311,6 +317,6 @@ fn word(state: LinkState) -> &'static str {
         LinkState::Resuming => "resuming",
         LinkState::Up => "up",
         LinkState::Down => "down",
-        LinkState::Held => "held",
+        LinkState::Paused => "held",
     }
 }

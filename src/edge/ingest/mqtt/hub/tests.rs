@@ -1,4 +1,4 @@
-//! The hub with a journal that is too small.
+//! Tests the session store with an undersized journal.
 
 use std::num::NonZeroU16;
 use std::path::Path;
@@ -22,7 +22,7 @@ use tidegate_mqtt::testing::{anybody, connect};
 use tidegate_storage::journal::{Meter, Meters, Settings};
 use tidegate_storage::outbox::{Outbox, testing};
 
-/// A third of it is 128 KiB.
+/// Journal limits; a third of the total is 128 KiB.
 const SETTINGS: Settings = Settings { durable: true, segment_bytes_max: 64 << 10, total_bytes_max: 384 << 10 };
 
 fn open(dir: &Path) -> (Hub, Meter) {
@@ -130,7 +130,8 @@ async fn eventually(what: &str, is: impl Fn() -> bool) {
     panic!("not within 20 s: {what}");
 }
 
-/// It was stored, and the gateway was killed before anybody heard of it. The client comes back when the outbox has forgotten.
+/// The gateway is killed after storing the message but before acknowledging it. The client reconnects after the
+/// deduplication window.
 #[tokio::test]
 async fn a_qos_2_message_that_is_stored_is_known_after_the_window() {
     let (_dir, mut config) = testing::config(&["telemetry"]);

@@ -1,4 +1,5 @@
-//! Room: the oldest that nobody uses goes, what is in use stays, and what does not fit is refused before it is fetched.
+//! Tests the disk budget: the oldest unused version is evicted, active versions stay, and one that does not fit is
+//! rejected before download.
 
 use proptest::prelude::*;
 
@@ -11,7 +12,7 @@ fn store(bytes_max: u64) -> (Sim, Store<Sim>) {
     (sim, store)
 }
 
-/// Bytes that a version takes.
+/// Returns a version's size on disk in bytes.
 fn bytes(published: &Published) -> u64 {
     (published.file.len() + published.index.encode().len() + published.signed.envelope().encode().len()) as u64
 }
@@ -59,7 +60,7 @@ fn the_version_in_use_and_the_one_before_stay_and_an_assigned_one_too() {
     assert_eq!(versions(&store), [1, 2, 4], "the candidate that nobody wants went");
     store.activate(&proven).unwrap();
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 2);
-    // The one before that is on the disk still, though nothing would have kept it.
+    // The version before that is still on disk, although nothing protected it from eviction.
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 1);
     assert!(matches!(store.rollback(&name(), &trust()), Err(StoreError::NothingBefore { .. })));
     let gone = Proven::clone(&proven);
@@ -95,7 +96,7 @@ fn where_two_versions_fit_there_is_always_a_next_one() {
     }
     assert_eq!(store.shelf(&name()).unwrap().versions.into_keys().collect::<Vec<_>>(), [3, 4]);
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 3);
-    // With room for one and a half a way back is not given up for nothing.
+    // With space for one and a half versions, the rollback version is not evicted needlessly.
     let (_, mut store) = self::store(bytes(&family[0]) + bytes(&family[1]) + 10);
     for version in [1, 2] {
         let proven = install(&mut store, family, version).unwrap();
@@ -127,7 +128,7 @@ fn two_do_not_assemble_one_version_and_a_half_one_that_nobody_wants_goes() {
     }
     first.commit().unwrap();
     let committed = hashes(&family[0]);
-    // Beside it, while it is assembled.
+    // A second partial version can exist while the first is being assembled.
     drop(begin(&mut store, &family[1], &none()).unwrap());
     assert_eq!(store.shelf(&name()).unwrap().partials.len(), 2);
     drop(first);
@@ -173,7 +174,7 @@ proptest! {
                 Ok(Some(proven)) if activate => store.activate(&proven).unwrap(),
                 Ok(_) => {
                     let active = store.shelf(&name()).unwrap().active();
-                    // Where nothing else would do the way back has gone.
+                    // The rollback version is evicted only as a last resort.
                     let alone = Active { previous: None, before: None, ..before };
                     prop_assert!(active == before || active == alone, "{:?} after {:?}", active, before);
                 }

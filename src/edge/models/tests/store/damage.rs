@@ -1,4 +1,4 @@
-//! Disks that alter what they hold, and packs that lie.
+//! Tests the model store with corrupt disks and inconsistent packs.
 
 use proptest::prelude::*;
 
@@ -44,7 +44,7 @@ fn a_damaged_version_in_use_is_not_used_while_it_is_mended() {
     assert!(store.verify(&name(), 2, &trust()).is_err());
     let Some(_) = begin(&mut store, &family[1], &all(family)).unwrap() else { panic!("it is damaged") };
     assert_eq!(sim.look(&store.current_path(&name())).unwrap(), family[0].file);
-    // The only one there is.
+    // Corrupt the only stored version.
     let (sim, _) = in_use(family, &[3]);
     sim.damage(&version_dir(3).join("model"), 5);
     let (mut store, _) = restart(&sim);
@@ -84,7 +84,7 @@ fn a_version_whose_key_was_revoked_is_not_activated_until_it_is_signed_again() {
     let family = &FAMILIES[9];
     let (sim, _) = in_use(family, &[1]);
     let (mut store, _) = restart(&sim);
-    let downlink = Downlink { artefact_keys: vec![key(5).public().to_string()], ..Downlink::default() };
+    let downlink = Downlink { artifact_keys: vec![key(5).public().to_string()], ..Downlink::default() };
     let other = Trust::new(&downlink).unwrap();
     assert!(matches!(store.verify(&name(), 1, &other), Err(StoreError::Manifest { .. })));
     let again = family[0].signed.manifest().sign(&key(5)).unwrap();
@@ -94,7 +94,7 @@ fn a_version_whose_key_was_revoked_is_not_activated_until_it_is_signed_again() {
     assert!(store.verify(&name(), 1, &other).is_ok());
 }
 
-/// All chunks are as the index says, and the index is not of this model.
+/// Every chunk matches the index, but the index belongs to a different model.
 #[test]
 fn an_index_that_lies_is_found_out_and_leaves_nothing() {
     let family = &FAMILIES[9];
@@ -108,7 +108,7 @@ fn an_index_that_lies_is_found_out_and_leaves_nothing() {
     assert!(fetch(&mut store, family, 1).is_ok());
 }
 
-/// The index says that a chunk is longer than it is: nothing is written beyond its place.
+/// The index overstates a chunk's length; nothing may be written beyond the chunk's range.
 #[test]
 fn a_chunk_of_another_length_is_not_written() {
     let family = &FAMILIES[9];
@@ -148,7 +148,7 @@ fn names_that_are_no_models_do_not_stop_a_start() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::models::tests::cases(500)))]
 
-    /// One bit anywhere: it is found, or it changes nothing; and everything can be had again.
+    /// A flipped bit is either detected or harmless, and every version can be downloaded again.
     #[test]
     fn any_damage_is_found_and_mended(
         family in 0_usize..16,

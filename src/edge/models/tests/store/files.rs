@@ -1,4 +1,4 @@
-//! Real files: the same as on the disk in memory, and kill -9 at any moment.
+//! Tests the model store on real files, including `kill -9` at any moment.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write as _};
@@ -39,7 +39,7 @@ fn say(line: &str) {
     std::io::stdout().lock().write_all(format!("\n{line}\n").as_bytes()).unwrap();
 }
 
-/// The child: not a test of its own. Fetches and activates one version after the other, until it is killed.
+/// Child process of the kill test. Downloads and activates one version after another until it is killed.
 #[test]
 #[ignore = "the child process of kill_9_at_any_moment_leaves_a_whole_model"]
 fn child() {
@@ -71,7 +71,7 @@ fn child() {
     }
 }
 
-/// What it said until it was killed.
+/// Runs the child, kills it after `life`, and returns its output lines.
 fn run_child(dir: &Path, life: Duration) -> Vec<String> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "models::tests::store::files::child", "--ignored", "--nocapture", "--test-threads=1"])
@@ -86,7 +86,7 @@ fn run_child(dir: &Path, life: Duration) -> Vec<String> {
     std::thread::sleep(life);
     child.kill().unwrap(); // SIGKILL
     let mut lines: Vec<String> = out.collect();
-    lines.pop(); // the last one may be cut
+    lines.pop(); // the last line may be truncated
     said.extend(lines.into_iter().filter(told));
     child.wait().unwrap();
     said
@@ -100,7 +100,7 @@ fn kill_9_at_any_moment_leaves_a_whole_model() {
     let (mut activated, mut fetched, mut committed, mut again) = (0, 0, BTreeSet::new(), 0);
     for round in 0..ROUNDS {
         if round % 6 == 0 {
-            // From the beginning.
+            // Start over with an empty store.
             let _ = fs::remove_dir_all(dir.path().join("models"));
             committed.clear();
             activated = 0;
@@ -120,6 +120,6 @@ fn kill_9_at_any_moment_leaves_a_whole_model() {
         assert!(seen.as_ref().map_or(activated == 0, whole), "round {round}, after {activated}");
     }
     assert_eq!(again, 0, "of {fetched} pieces fetched, committed ones were fetched again");
-    // On a machine that is busy they do little.
+    // On a busy machine, the children make little progress.
     assert!(fetched > 0, "the children did nothing");
 }

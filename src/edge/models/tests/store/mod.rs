@@ -1,4 +1,4 @@
-//! The store: whatever stops it, a gateway has the whole new model or the old one.
+//! Tests that after any interruption, the store holds either the complete new model or the old one.
 
 mod budget;
 mod damage;
@@ -23,7 +23,7 @@ pub fn name() -> Name {
     Name::parse("anomaly").unwrap()
 }
 
-/// Versions that follow each other, each with most of the one before.
+/// Series of versions, each sharing most of its content with the previous one.
 pub static FAMILIES: LazyLock<Vec<Vec<Published>>> = LazyLock::new(|| {
     let family = |seed: u64| {
         let mut bytes = file(seed * 7919 + 1, 1000 + (seed as usize * 613) % 1500, seed as usize * 100 % 900);
@@ -41,7 +41,6 @@ pub static FAMILIES: LazyLock<Vec<Vec<Published>>> = LazyLock::new(|| {
     (0..16).map(family).collect()
 });
 
-/// Every version of a family.
 pub fn all(family: &[Published]) -> BTreeSet<Version> {
     family.iter().map(|published| (name(), published.signed.manifest().version)).collect()
 }
@@ -66,13 +65,13 @@ pub fn piece(family: &[Published], version: u64, place: u32) -> Piece {
     piece
 }
 
-/// The places that are lacking.
+/// Returns the pack and position of each missing piece.
 pub fn lacking<D: Disk>(assembling: &Assembling<D>) -> Vec<(u64, u32)> {
     let plan = assembling.plan();
     plan.packs.iter().flat_map(|(version, wanted)| wanted.lacking.iter().map(|place| (*version, *place))).collect()
 }
 
-/// Fetches whatever is lacking, and makes it whole; how many pieces that took.
+/// Downloads the missing pieces and finishes the version. Also returns the number of pieces downloaded.
 pub fn fetch<D: Disk>(store: &mut Store<D>, family: &[Published], version: u64) -> Result<(Proven, usize), StoreError> {
     let mut assembling = match begin(store, &family[version as usize - 1], &all(family))? {
         None => return Ok((store.verify(&name(), version, &trust())?, 0)),

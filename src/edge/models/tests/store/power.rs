@@ -1,5 +1,5 @@
-//! Any kill, power cut or refused call at any change of the disk: a reader sees the whole new model or the old one, and
-//! what was committed is not fetched again.
+//! Injects a kill, power loss or I/O error at every disk operation. A reader must see the complete new model or the old
+//! one, and committed pieces must not be downloaded again.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -11,7 +11,7 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Takes so many of the pieces that are lacking, and commits after every so many.
+    /// Downloads `pieces` missing pieces, committing after every `commit_every`.
     Fetch {
         version: u64,
         pieces: usize,
@@ -29,7 +29,7 @@ enum Ending {
     PowerCut,
 }
 
-/// A step, the fault in it, and how it ends.
+/// A step, its injected fault, and how it ends.
 type Happening = (Step, (Option<(u64, Fault)>, Ending));
 
 fn step() -> impl Strategy<Value = Step> {
@@ -53,13 +53,13 @@ struct World<'f> {
     sim: Sim,
     store: Store<Sim>,
     family: &'f [Published],
-    /// What activation and rollback said is in use.
+    /// The active version according to the last successful activation or rollback.
     used: Option<u64>,
-    /// What may be in use, because nobody said whether it is.
+    /// Versions that may be active because the outcome of a switch is unknown.
     maybe: Vec<u64>,
-    /// What was finished.
+    /// Completely assembled versions.
     whole: BTreeSet<u64>,
-    /// Of versions being assembled, what was committed.
+    /// Committed chunks of each partial version.
     committed: BTreeMap<u64, HashSet<Hash>>,
     luck: u64,
 }
@@ -69,7 +69,7 @@ impl World<'_> {
         xorshift(&mut self.luck)
     }
 
-    /// A program that uses the model: it knows nothing of the store.
+    /// Checks the file as seen by an external program that knows nothing about the store.
     fn check_reader(&self) {
         let seen = self.sim.look(&Path::new(DIR).join("anomaly/current/model"));
         let may = |version: &u64| seen.as_ref().is_ok_and(|seen| *seen == self.family[*version as usize - 1].file);
@@ -159,7 +159,7 @@ impl World<'_> {
         }
     }
 
-    /// The process is gone, and perhaps the power; then everything starts again.
+    /// Simulates a restart after a kill or a power loss.
     fn restart(&mut self, power_cut: bool) {
         let mut luck = self.luck();
         self.sim.start(power_cut, &mut || xorshift(&mut luck));
@@ -188,7 +188,7 @@ pub fn xorshift(state: &mut u64) -> u64 {
     *state >> 11
 }
 
-/// All that happens, and what must be true at each point of it.
+/// Runs a history and checks the invariants after each step.
 fn history(family: usize, steps: &[Happening], luck: u64, planted: Planted) {
     let family = &FAMILIES[family];
     let sim = Sim::new();
@@ -212,7 +212,7 @@ fn history(family: usize, steps: &[Happening], luck: u64, planted: Planted) {
         }
         world.check_versions();
     }
-    // Everything can still be done.
+    // Every version can still be downloaded and activated.
     for version in 1..=4 {
         let (proven, _) = fetch(&mut world.store, family, version).unwrap();
         world.activate(&proven).unwrap();
@@ -239,7 +239,7 @@ proptest! {
     }
 }
 
-/// What the disk does not do for the store, the histories must find, or they prove nothing.
+/// The histories must detect each disabled disk operation, or they prove nothing.
 #[test]
 fn each_planted_mistake_is_found() {
     for planted in [Planted::NoSync, Planted::NoDirSync, Planted::NoForget] {

@@ -1,4 +1,4 @@
-//! A disk in memory that forgets: what was not synced is there or not after a power cut, in any part and any order.
+//! Simulates a disk in memory. After a power loss, unsynced writes survive in any part and any order.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::models::store::Disk;
 
-/// Something that was asked of the disk and is not durable yet.
+/// A write that is not durable yet.
 #[derive(Clone, Debug)]
 enum Write {
     Bytes(u64, Vec<u8>),
@@ -28,16 +28,16 @@ enum Node {
     Link(String),
 }
 
-/// What goes wrong, at the n-th change from now on.
+/// A fault injected at a later disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Everything stops: the process is killed, or the power goes.
+    /// The process is killed or the power fails.
     Stop,
-    /// This one change is refused. A sync that is refused forgets what it should have written, and readers still see it.
+    /// One operation fails. A failed sync never persists its data, although readers still see it.
     Refuse,
 }
 
-/// A mistake that is planted: the calls that do nothing.
+/// An injected bug that turns one kind of call into a no-op.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
     Nothing,
@@ -56,7 +56,6 @@ struct State {
     refused_sync: bool,
 }
 
-/// A disk in memory.
 #[derive(Clone, Default)]
 pub struct Sim(Arc<Mutex<State>>);
 
@@ -71,23 +70,23 @@ impl Sim {
         self.lock().planted = Some(planted);
     }
 
-    /// After `changes` more changes.
+    /// Schedules `fault` after `changes` more operations.
     pub fn fail(&self, changes: u64, fault: Fault) {
         let mut state = self.lock();
         state.fault = Some((state.changes + changes, fault));
     }
 
-    /// The fault was met.
+    /// Returns whether the scheduled fault has occurred.
     pub fn has_failed(&self) -> bool {
         self.lock().fault.is_none()
     }
 
-    /// A sync of a file was refused since this was last asked.
+    /// Returns whether a file sync has failed since the last call.
     pub fn has_refused_a_sync(&self) -> bool {
         std::mem::take(&mut self.lock().refused_sync)
     }
 
-    /// The machine runs again. After a power cut, what was not durable is there as `luck` has it.
+    /// Restarts the machine. After a power loss, `luck` decides which unsynced writes survive.
     pub fn start(&self, power_cut: bool, luck: &mut dyn FnMut() -> u64) {
         let mut state = self.lock();
         (state.fault, state.stopped) = (None, false);
@@ -96,7 +95,7 @@ impl Sim {
         }
     }
 
-    /// Bytes that all files have that can be reached.
+    /// Returns the total size of all reachable files.
     pub fn bytes(&self) -> u64 {
         let state = self.lock();
         let (mut bytes, mut open) = (0, vec![0]);
@@ -110,7 +109,7 @@ impl Sim {
         bytes
     }
 
-    /// Flips a bit where it lies on the disk, as a dying disk does.
+    /// Flips a stored bit, as a failing disk does.
     pub fn damage(&self, path: &Path, at: usize) {
         let mut state = self.lock();
         let node = find(&state, path).unwrap();
@@ -121,7 +120,7 @@ impl Sim {
         }
     }
 
-    /// A file's bytes, following links, as any program would.
+    /// Reads a file and follows symlinks, as any program would.
     pub fn look(&self, path: &Path) -> io::Result<Vec<u8>> {
         let state = self.lock();
         let Node::File { now, .. } = &state.nodes[find(&state, path)?] else {
@@ -134,7 +133,7 @@ impl Sim {
         self.0.lock().unwrap()
     }
 
-    /// The state, for one more change.
+    /// Locks the state for one more operation, which may hit the scheduled fault.
     fn change(&self) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.lock();
         if state.stopped {
@@ -171,7 +170,7 @@ fn name(path: &Path) -> String {
     path.file_name().unwrap().to_str().unwrap().to_owned()
 }
 
-/// The node of a path. Links are followed, but for the last part of it.
+/// Resolves a path to its node, following symlinks except in the last component.
 fn find_last(state: &State, path: &Path) -> io::Result<usize> {
     let mut at = 0;
     let parts = path.components().filter_map(|part| match part {
@@ -228,12 +227,12 @@ fn apply_write(bytes: &mut Vec<u8>, write: &Write) {
     }
 }
 
-/// What a power cut leaves.
+/// Applies a power loss to `node`.
 fn cut(node: &mut Node, luck: &mut dyn FnMut() -> u64) {
     match node {
         Node::File { now, durable, pending, .. } => {
             if !luck().is_multiple_of(4) {
-                // In any order, each whole, torn or not at all.
+                // Writes land in any order, each complete, torn or lost.
                 let mut writes = std::mem::take(pending);
                 while !writes.is_empty() {
                     let mut write = writes.remove(luck() as usize % writes.len());
@@ -347,7 +346,7 @@ impl Disk for Sim {
     fn create(&self, path: &Path) -> io::Result<usize> {
         let mut made = 0;
         self.change_dir(path, |state, name| {
-            // A new file in place of the old one: at once, as the worst order of truncating and naming.
+            // Replace the old file immediately, which is the worst ordering of truncation and directory update.
             let since_ms = state.changes as i64;
             state.nodes.push(Node::File { now: Vec::new(), durable: Vec::new(), pending: Vec::new(), since_ms });
             made = state.nodes.len() - 1;

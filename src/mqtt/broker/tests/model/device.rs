@@ -1,4 +1,4 @@
-//! A client that keeps to the standard, and says so where the broker does not.
+//! Simulates a conforming MQTT client that reports the broker's protocol violations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,48 +8,47 @@ use crate::broker::tests::{ack, connect, pid, v311};
 use crate::packet::{Connect, Packet, PacketId, Publish, QoS, Reason, Version};
 use QoS::{AtLeastOnce, AtMostOnce, ExactlyOnce};
 
-/// What a client does, and what it keeps between connections.
+/// A simulated client and the state that it keeps between connections.
 #[derive(Debug)]
 pub struct Device {
     pub name: &'static str,
     pub version: Version,
-    /// How many messages it takes at once.
+    /// The client's receive maximum.
     pub window: u16,
     pub link: Option<Link>,
-    /// Published and not answered to the end, in order; true: PUBREL is due.
+    /// Publishes that are not fully acknowledged, in order. The flag is true if PUBREL is due.
     pub unacked: Vec<(Publish, bool)>,
     /// QoS 2 received and not released.
     held: BTreeMap<PacketId, Payload>,
-    /// Those of its messages that the broker has handed out and not taken: they come again.
+    /// Messages from this client that the broker delivered but did not accept, so they will be resent.
     pub handed: BTreeSet<Payload>,
     /// Counts sessions, as this client sees them.
     pub session: u32,
-    /// It asked for a new session and has not heard of one.
+    /// Whether the client requested a new session and has no confirmation yet.
     pub renews: bool,
 }
 
-/// One connection.
 #[derive(Debug)]
 pub struct Link {
     pub id: ConnectionId,
-    /// Replies, and how much of the log has to be on disk before each.
+    /// Replies, each with the log length that must be on disk before it is sent.
     pub to_client: VecDeque<(Packet, usize)>,
     pub to_server: VecDeque<Packet>,
     pub welcome: bool,
-    /// The shell was woken.
+    /// Whether the I/O layer was woken.
     pub awake: bool,
     /// Published on this connection and not answered, in order, for each QoS: a repeated PUBREC may come before a
     /// PUBACK [MQTT-4.6.0-2], [MQTT-4.6.0-3].
     unanswered: [VecDeque<PacketId>; 3],
     /// Received and not acknowledged.
     pub to_ack: Vec<(Packet, PacketId)>,
-    /// PUBLISH packets that were sent to it and not acknowledged, as the server's side sees it.
+    /// Number of unacknowledged PUBLISH packets to the client, as the server sees it.
     pub under_way: usize,
-    /// What the shell stores: packet id, log before it may, name, payload; whether the outbox has it.
+    /// Messages being stored, each with its packet ID, required log length, message ID, payload and completion flag.
     pub storing: Vec<Storing>,
-    /// QoS 1 that the broker has handed out and not answered.
+    /// QoS 1 messages that the broker has delivered but not acknowledged.
     pub handed: Vec<(Option<PacketId>, Payload)>,
-    /// Planted mistake: the real packet id by the one on the wire.
+    /// Maps wire packet IDs to real ones, for an injected fault.
     pub wire_ids: BTreeMap<PacketId, PacketId>,
 }
 
@@ -62,7 +61,7 @@ pub struct Storing {
     pub done: bool,
 }
 
-/// What happened at a client that the rest must know.
+/// A client-side event that the oracle must know about.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Seen {
     Acknowledged(Payload),
@@ -103,8 +102,8 @@ impl Device {
         }
     }
 
-    /// Asks for a new session, and goes on asking until it hears of one. What it kept of the old one is gone when it has asked,
-    /// for so it may be at the server [MQTT-3.1.2-4].
+    /// Requests a new session until the broker confirms one. The client discards its old state immediately, because the
+    /// server may have done so too [MQTT-3.1.2-4].
     pub fn renew(&mut self) {
         self.renews = true;
         self.unacked.clear();
@@ -130,7 +129,7 @@ impl Device {
             if self.unacked.len() >= receive_max {
                 return false;
             }
-            // The lowest that is free: ids are used again as soon as may be.
+            // Picks the lowest free ID, so that IDs are reused as early as possible.
             let free = (1..).map(pid).find(|id| self.unacked.iter().all(|(p, _)| p.packet_id != Some(*id)));
             publish.packet_id = free;
             link.unanswered[publish.qos as usize].extend(free);
@@ -140,7 +139,7 @@ impl Device {
         true
     }
 
-    /// Takes one packet. `lazy`: acknowledges later. An error is a promise that was broken.
+    /// Handles one packet, deferring its acknowledgment if `lazy`. An error means that the broker violated a guarantee.
     pub fn read(&mut self, packet: Packet, lazy: bool) -> Result<Option<Seen>, String> {
         let Some(link) = self.link.as_mut() else { return Ok(None) };
         match packet {
@@ -166,7 +165,7 @@ impl Device {
             Packet::Puback(answer) => return self.answered(answer.packet_id, answer.reason, AtLeastOnce),
             Packet::Pubrec(answer) => return self.answered(answer.packet_id, answer.reason, ExactlyOnce),
             Packet::Pubcomp(answer) => {
-                // Not found: the PUBCOMP before was lost (MQTT 5.0 §3.7.2.1).
+                // "Not found" means that the previous PUBCOMP was lost (MQTT 5.0 §3.7.2.1).
                 if ![Reason::SUCCESS, Reason::PACKET_ID_NOT_FOUND].contains(&answer.reason) {
                     return Err(format!("PUBCOMP {:?}", answer.reason));
                 }
@@ -239,7 +238,7 @@ impl Device {
         Ok(new.then_some(Seen::Delivered { payload, topic, qos, retain }))
     }
 
-    /// Acknowledges one that it has not.
+    /// Sends one of the deferred acknowledgments.
     pub fn acknowledge(&mut self, pick: usize) {
         if let Some(link) = self.link.as_mut().filter(|l| !l.to_ack.is_empty()) {
             let (packet, _) = link.to_ack.remove(pick % link.to_ack.len());

@@ -1,4 +1,4 @@
-//! Mistakes that are made on purpose, between the broker and the shell: the property test must find each.
+//! Injects faults between the broker and its I/O layer. The property test must detect each one.
 
 use super::Site;
 use super::device::Link;
@@ -9,45 +9,45 @@ use crate::packet::{Packet, PacketId, QoS};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     None,
-    /// Replies leave before what they promise is on disk.
+    /// Replies are sent before their records are on disk.
     AnswerBeforeRecord,
-    /// One packet id for two messages under way.
+    /// Two in-flight messages share a packet ID.
     PacketIdReused,
     /// The end of a QoS 2 exchange is not on disk.
     ReleasedLost,
-    /// That PUBREC came for an outgoing message is not on disk.
+    /// The PUBREC for an outgoing message is not recorded.
     OutgoingReceivedLost,
-    /// What is sent again after a lost connection comes in another order.
+    /// Messages are resent in a different order after a lost connection.
     OrderSwappedOnResume,
     /// QoS 2 is handed to subscribers when it arrives, and again when it is stored.
     Qos2DeliveredAtPublish,
-    /// When a session ends is not on disk.
+    /// A session's expiry time is not recorded.
     ExpiryForgotten,
-    /// That a session ended is not on disk.
+    /// The end of a session is not recorded.
     EndForgotten,
-    /// Two acknowledgements change places.
+    /// Two acknowledgments are swapped.
     AnswersSwapped,
-    /// Tidying leaves the queues out.
+    /// Compaction omits the queues.
     TidyForgetsQueues,
-    /// The name of a QoS 2 message is not on disk.
+    /// The message ID of a QoS 2 message is not recorded.
     IntentForgotten,
-    /// A start does not ask the outbox what it has.
+    /// Startup does not check which messages the outbox has stored.
     NotResolved,
     /// Wake-ups get lost.
     WakeLost,
-    /// That a message went to another member of the group is on disk only for the one that has it now.
+    /// A message's move to another group member is recorded only for the new member.
     MovedFromForgotten,
     /// Two copies of a message for one session have the same id on disk.
     SecondIdForgotten,
-    /// That a QoS 2 message was sent is not on disk: after a crash it goes to another member of the group.
+    /// The sending of a QoS 2 message is not recorded, so after a crash it goes to another group member.
     SentForgotten,
-    /// A client that asked for a new session and did not hear of it goes on as if it had the old one.
+    /// A client whose clean start was not confirmed keeps using its old session state.
     KeptAfterCleanStart,
-    /// An unsubscription is not on disk; harmless to what is promised, but not the same state.
+    /// An unsubscribe is not recorded. This breaks no guarantee, but the restored state differs.
     UnsubscribedLost,
 }
 
-/// Each, and a seed whose cases find it.
+/// Every fault, with a seed whose cases detect it.
 pub const PLANTED: [(Fault, u64); 18] = [
     (Fault::AnswerBeforeRecord, 0),
     (Fault::PacketIdReused, 0),
@@ -70,7 +70,7 @@ pub const PLANTED: [(Fault, u64); 18] = [
 ];
 
 impl Fault {
-    /// What of the records gets lost.
+    /// Returns whether this fault drops `record`.
     pub fn loses(self, record: &Record) -> bool {
         matches!(
             (self, record),
@@ -84,7 +84,7 @@ impl Fault {
         )
     }
 
-    /// Who finds it.
+    /// Returns the subscription setup that detects this fault.
     pub fn site(self) -> Site {
         match self {
             Self::MovedFromForgotten | Self::SentForgotten => Site::Shared,
@@ -125,7 +125,7 @@ impl Fault {
         }
     }
 
-    /// What goes to the client under another packet id.
+    /// Rewrites the packet ID of a packet sent to the client.
     pub fn on_the_wire(self, link: &mut Link, packet: &mut Packet) {
         let id = match packet {
             Packet::Publish(p) => p.packet_id.as_mut(),
@@ -139,7 +139,7 @@ impl Fault {
         }
     }
 
-    /// And what comes back.
+    /// Restores the packet ID in the client's acknowledgment.
     pub fn off_the_wire(self, link: &Link, packet: &mut Packet) {
         if let (Self::PacketIdReused, Packet::Puback(ack) | Packet::Pubrec(ack) | Packet::Pubcomp(ack)) = (self, packet)
             && let Some(id) = link.wire_ids.get(&ack.packet_id)

@@ -1,4 +1,4 @@
-//! The broker against clients that keep to the standard, with crashes, and an oracle that knows what was promised.
+//! Tests the broker with conforming clients and crashes, against an oracle that tracks its guarantees.
 
 mod device;
 mod faults;
@@ -12,14 +12,14 @@ use world::{Outcome, World};
 
 use crate::packet::QoS;
 
-/// What a message says: a number of its own, 0 if it says nothing.
+/// A message's unique number, or 0 for an empty payload.
 pub type Payload = u32;
 
 const TOPICS: [&str; 3] = ["a", "b/c", "s"];
-/// Only a shared subscription matches it, but for [`Site::Both`].
+/// Matched only by a shared subscription, except in [`Site::Both`].
 const SHARED_TOPIC: &str = "s";
 const FILTERS: [&str; 6] = ["a", "b/c", "+/c", "b/#", "$share/g/s", "s"];
-/// Where these are in [`FILTERS`]: the shared one, and the same topic for oneself.
+/// Indexes in [`FILTERS`] of the shared filter and of the non-shared filter for the same topic.
 const SHARED: usize = 4;
 const OWN: usize = 5;
 
@@ -28,7 +28,7 @@ fn number(payload: &[u8]) -> Payload {
     text.split(' ').next().and_then(|n| n.parse().ok()).unwrap_or(0)
 }
 
-/// One thing that happens. Times, lengths and picks are taken modulo what there is.
+/// One step of a test case. Times, lengths and indexes wrap around to the valid range.
 #[derive(Clone, Debug)]
 pub enum Op {
     Connect {
@@ -39,7 +39,7 @@ pub enum Op {
     Lose {
         device: usize,
     },
-    /// The client loses what it keeps of its sending, and begins with packet id 1 again; its session stays.
+    /// The client loses its outgoing state and restarts at packet ID 1. Its session remains.
     Forget {
         device: usize,
     },
@@ -102,14 +102,14 @@ pub enum Op {
     },
 }
 
-/// What is subscribed to at the start, and in most cases published to.
+/// The initial subscriptions, which also determine most publish topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Site {
-    /// Each device has another filter.
+    /// Each device has a different filter.
     Mixed,
-    /// All share one.
+    /// All devices share one subscription.
     Shared,
-    /// All share one, and each has the topic for itself as well.
+    /// All devices share one subscription, and each also subscribes to the topic directly.
     Both,
 }
 
@@ -155,7 +155,7 @@ fn ops(site: Site) -> impl Strategy<Value = Vec<Op>> {
 fn run(site: Site, tight: bool, fault: Fault, ops: &[Op]) -> Outcome {
     let mut world = World::new(site, tight, fault);
     for device in 0..world.devices.len() {
-        // So that most ops find somebody to do them.
+        // Connects every device so that most operations have an effect.
         world.step(&Op::Connect { device, clean: false, expiry_s: 1_000 })?;
         world.step(&Op::Sync { part: 4 })?;
         world.step(&Op::Client { device, packets: 1, lazy: false })?;
@@ -174,7 +174,7 @@ fn run(site: Site, tight: bool, fault: Fault, ops: &[Op]) -> Outcome {
     world.settle()
 }
 
-/// More with `TIDEGATE_CASES`.
+/// Returns the number of test cases, which `TIDEGATE_CASES` overrides.
 fn cases() -> u32 {
     std::env::var("TIDEGATE_CASES").ok().and_then(|n| n.parse().ok()).unwrap_or(5_000)
 }
@@ -200,7 +200,8 @@ proptest! {
     }
 }
 
-/// It is in the outbox, its connection was taken over before anybody heard of that, and the outbox is busy when it comes again.
+/// The message is stored, its connection is taken over before the result arrives, and the outbox is busy when it is
+/// resent.
 #[test]
 fn a_message_that_may_be_stored_is_not_refused() {
     let qos = QoS::ExactlyOnce;
@@ -217,8 +218,8 @@ fn a_message_that_may_be_stored_is_not_refused() {
     assert_eq!(run(Site::Mixed, false, Fault::None, &ops), Ok(()));
 }
 
-/// It is in the outbox, its client asks for a new session, and the gateway is killed before the answer leaves. Whoever then goes
-/// on with what the old session had under way sends a new message; [MQTT-3.1.2-4] has the client forget it too.
+/// The message is stored, its client requests a clean start, and the gateway crashes before it replies. A client that
+/// resends its old in-flight message creates a new one; [MQTT-3.1.2-4] requires the client to discard it.
 #[test]
 fn a_kill_before_the_answer_to_a_clean_start_doubles_nothing() {
     let qos = QoS::ExactlyOnce;
@@ -235,11 +236,11 @@ fn a_kill_before_the_answer_to_a_clean_start_doubles_nothing() {
     assert_eq!(run(Site::Mixed, false, Fault::KeptAfterCleanStart, &ops), doubled);
 }
 
-/// Cases from one seed.
+/// Number of cases generated per seed.
 const CASES_OF_SEED: u32 = 50;
 
-/// The random cases prove something only if they find mistakes. Some need 3,000 on average, so the search begins at a seed that
-/// has found it. When a change makes that one useless it goes on to the next: the seed that is printed then belongs into [`PLANTED`].
+/// Random cases are only useful if they detect faults. Some faults need 3,000 cases on average, so the search starts at
+/// a known good seed. If a change invalidates that seed, the search continues; copy the printed seed into [`PLANTED`].
 #[test]
 fn each_planted_mistake_is_found() {
     for (fault, first) in PLANTED {
@@ -253,7 +254,7 @@ fn each_planted_mistake_is_found() {
             let mut runner = TestRunner::new_with_rng(config, rng);
             runner.run(&ops(site), |ops| run(site, false, fault, &ops).map_err(TestCaseError::fail)).is_err()
         };
-        // Far more than are needed, so that none is missed by bad luck.
+        // Tries far more seeds than needed, so that no fault is missed by chance.
         let last = first + u64::from(cases() * 20 / CASES_OF_SEED);
         let seed = (first..last).find(finds);
         println!("{fault:?}: found by seed {}", seed.unwrap_or_else(|| panic!("{fault:?} was not found")));

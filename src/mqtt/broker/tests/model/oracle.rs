@@ -1,4 +1,4 @@
-//! What must be true, kept without looking into the broker: sessions, who is owed which message, what was delivered.
+//! Tracks the expected sessions, owed messages and deliveries without inspecting the broker.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -8,45 +8,45 @@ use crate::packet::QoS;
 use crate::topic::Filter;
 use crate::topic::filter::matches;
 
-/// A session as it must be.
+/// The expected state of a session.
 #[derive(Clone, Debug)]
 pub struct Session {
-    /// Another one has another number.
+    /// Distinguishes this session from others of the same device.
     number: u64,
     connected: bool,
     persistent: bool,
     expiry_s: u32,
-    /// It ends between these.
+    /// Earliest and latest time at which the session expires.
     ends: Option<(Millis, Millis)>,
-    /// How much of the log has to be on disk for it to be as it is; the same for its end.
+    /// Log length that must be on disk for this state to survive. `end_position` is the same for the expiry.
     position: usize,
     end_position: usize,
-    /// Filter, QoS, and how much of the log that needs.
+    /// Each filter's QoS and the log length that makes it durable.
     subscriptions: BTreeMap<&'static str, (QoS, usize)>,
 }
 
 #[derive(Clone, Debug)]
 enum Known {
-    /// There is none, if so much of the log is on disk.
+    /// No session exists, provided that this much of the log is on disk.
     None(usize),
     Some(Session),
-    /// A crash has left it open.
+    /// A crash left the state undetermined.
     Open,
 }
 
-/// Of a message: who is owed it. All of the first; of the second one, if any of these sessions lasts and shares to the end:
-/// it inherits what others leave.
+/// The sessions that must receive a message: all in `each`, and one in `one_of` if any of those survives and stays in
+/// the group, because it inherits the others' messages.
 #[derive(Debug, Default)]
 struct Debt {
     each: Vec<(usize, u64)>,
     one_of: Vec<(usize, u64)>,
-    /// To these it was sent with QoS 2: it is nobody else's any more [MQTT-4.8.2-5].
+    /// Sessions to which the message was sent with QoS 2, so it cannot be reassigned [MQTT-4.8.2-5].
     begun: Vec<(usize, u64)>,
-    /// There was a member that keeps nothing on disk: it may have been lost with it in a crash.
+    /// Whether a member was not persistent, so that a crash may have lost the message.
     fragile: bool,
 }
 
-/// A retained message that may be there: log before and after it, payload (0: cleared), whether it may also not be there.
+/// A candidate retained message: log length before and after it, payload (0 if cleared), and whether it may be absent.
 type Retained = (usize, usize, Payload, bool);
 
 #[derive(Debug)]
@@ -54,16 +54,16 @@ pub struct Oracle {
     sessions: Vec<Known>,
     next_number: u64,
     debts: HashMap<Payload, Debt>,
-    /// Handed out again, because the publisher had no answer and sent them again: these have no order towards those
-    /// who subscribed in between. And those that were refused: if the publisher does not hear of it, they come again
-    /// after later ones that were taken.
+    /// Messages exempt from order checks. An unacknowledged message that is resent has no order for clients that
+    /// subscribed in between. A rejected message is resent after later accepted ones if the publisher misses the
+    /// rejection.
     repeated: BTreeSet<Payload>,
     acknowledged: BTreeSet<Payload>,
-    /// By device, its session, payload, whether by a shared subscription: how often with QoS 2, and how often at all.
+    /// Delivery counts (with QoS 2, and total) by device, session, payload and whether the subscription is shared.
     delivered: HashMap<(usize, u32, Payload, bool), (u32, u32)>,
-    /// Delivered with QoS 2 by a shared subscription: to which device, in which of its sessions.
+    /// The device and session that received each QoS 2 message through a shared subscription.
     once: HashMap<Payload, (usize, u32)>,
-    /// By device, its session, publisher, topic, and QoS as published and as delivered: the last that was new.
+    /// The latest first-time delivery by device, session, publisher, topic, published QoS and delivered QoS.
     order: HashMap<(usize, u32, usize, String, QoS, QoS), Payload>,
     retained: BTreeMap<&'static str, Vec<Retained>>,
 }
@@ -92,7 +92,7 @@ impl Oracle {
         }
     }
 
-    /// The session of a device while it lasts for certain.
+    /// Returns a device's session if it is certain not to have expired.
     fn alive(&self, device: usize, now: Millis) -> Option<&Session> {
         match &self.sessions[device] {
             Known::Some(s) if s.connected || s.ends.is_none_or(|(first, _)| now < first) => Some(s),
@@ -100,7 +100,7 @@ impl Oracle {
         }
     }
 
-    /// CONNECT was answered; `log`: its length by then.
+    /// Records the reply to a CONNECT. `log` is the log length at that point.
     pub fn connected(
         &mut self,
         device: usize,
@@ -141,7 +141,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// The connection ended; `over`: the session with it.
+    /// Records the end of a connection, and of its session if `over`.
     pub fn disconnected(&mut self, device: usize, now: Millis, over: bool, log: usize) {
         let Known::Some(s) = &mut self.sessions[device] else { return };
         if over || !s.persistent {
@@ -165,7 +165,7 @@ impl Oracle {
         }
     }
 
-    /// The broker hands a message out.
+    /// Records that the broker routed a message.
     pub fn routed(&mut self, now: Millis, payload: Payload, topic: &str, qos: QoS) {
         let mut debt = Debt::default();
         let sessions = (0..self.sessions.len()).filter_map(|d| Some((d, self.alive(d, now)?)));
@@ -184,14 +184,14 @@ impl Oracle {
         }
     }
 
-    /// A message goes off to a device with QoS 2.
+    /// Records that a message was sent to a device with QoS 2.
     pub fn begun(&mut self, device: usize, payload: Payload) {
         if let (Known::Some(s), Some(debt)) = (&self.sessions[device], self.debts.get_mut(&payload)) {
             debt.begun.push((device, s.number));
         }
     }
 
-    /// The server could not store it, and says so.
+    /// Records that the server rejected a message that it could not store.
     pub fn refused(&mut self, payload: Payload) {
         self.repeated.insert(payload);
     }
@@ -204,7 +204,7 @@ impl Oracle {
         self.acknowledged.insert(payload);
     }
 
-    /// A message reached an application, by a shared subscription or not.
+    /// Records that a message reached an application, through a shared or a normal subscription.
     pub fn delivered(
         &mut self,
         to: (usize, u32),
@@ -226,7 +226,7 @@ impl Oracle {
                 return Err(format!("{payload} came with QoS 2 to {first:?} and to {to:?}, who share"));
             }
         }
-        // What a member inherits may be older than what it had.
+        // Inherited messages may be older than those that the member already received.
         if times.1 == 1 && !is_shared && !self.repeated.contains(&payload) {
             let last = self.order.entry((to.0, to.1, from.0, topic, from.1, qos)).or_default();
             if payload < *last {
@@ -237,7 +237,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A crash left so much of the log.
+    /// Records a crash that preserved the first `kept` records of the log.
     pub fn crashed(&mut self, now: Millis, kept: usize) {
         for known in &mut self.sessions {
             match known {
@@ -271,7 +271,7 @@ impl Oracle {
         }
     }
 
-    /// After a crash the ends of sessions are written anew, at this length of the log.
+    /// Records that session expiry times were rewritten at log length `log` after a crash.
     pub fn restored(&mut self, log: usize) {
         for known in &mut self.sessions {
             if let Known::Some(s) = known {
@@ -280,7 +280,7 @@ impl Oracle {
         }
     }
 
-    /// All has come to rest: what was promised has been kept, but for so many that the broker counted as given up.
+    /// Checks that every owed message was delivered, except for the `given_up` that the broker counted as dropped.
     pub fn settle(&self, now: Millis, given_up: u64) -> Result<(), String> {
         let lasts = |(device, number): (usize, u64)| self.alive(device, now).is_some_and(|s| s.number == number);
         let has = |device: usize, payload: Payload, shared: bool| {
@@ -306,7 +306,7 @@ impl Oracle {
         self.acknowledged.iter().copied()
     }
 
-    /// What a new subscriber may find retained under a topic.
+    /// Returns the retained payloads that a new subscriber to `topic` may receive.
     pub fn may_be_retained(&self, topic: &str) -> Vec<Payload> {
         let Some(values) = self.retained.get(topic) else { return vec![0] };
         let certain = values.iter().rposition(|(.., may_lack)| !may_lack);

@@ -1,4 +1,4 @@
-//! A gateway around the broker: connections, a log that is on disk up to a point, an outbox, and crashes.
+//! Simulates the gateway around the broker: connections, a partly synced log, an outbox and crashes.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use QoS::{AtLeastOnce, AtMostOnce, ExactlyOnce};
 
 pub type Outcome = Result<(), String>;
 
-/// The identifier of the shared subscription of [`Site::Both`], where the topic does not tell by what a message comes.
+/// Subscription identifier that marks shared deliveries in [`Site::Both`], where the topic alone is ambiguous.
 const SHARE_ID: u32 = 1;
 
 fn is_shared(site: Site, publish: &Publish) -> bool {
@@ -36,7 +36,7 @@ pub struct World {
     log: Vec<Vec<u8>>,
     start: usize,
     on_disk: usize,
-    /// What a reply that has left needs of the log: a crash may not take it.
+    /// Log length that replies already sent depend on. A crash must preserve it.
     promised: usize,
     pub devices: Vec<Device>,
     oracle: Oracle,
@@ -44,22 +44,22 @@ pub struct World {
     /// Device, topic and QoS of each payload; payload 0 is none.
     published: Vec<(usize, &'static str, QoS)>,
     outbox: Vec<Payload>,
-    /// Names that a start finds in the outbox.
+    /// Message IDs that a restart finds in the outbox.
     outbox_names: HashSet<(u64, u64)>,
-    /// Those that the outbox still takes once: it forgets them while the gateway stands still.
+    /// Message IDs in the outbox's deduplication window. They expire while the gateway is down.
     window: HashSet<(u64, u64)>,
     tidying: Option<(usize, TidyCursor)>,
-    /// Deliveries that earlier runs gave up.
+    /// Number of deliveries dropped in earlier runs.
     given_up: u64,
 }
 
 impl World {
     pub fn new(site: Site, tight: bool, fault: Fault) -> Self {
-        // A message is some 130 bytes.
+        // A message takes about 130 bytes.
         let small = Limits { max_total_bytes: 700, guaranteed_bytes: 150, ..limits() };
         let tight_limits = Limits { max_queued: 3, max_retained: 2, receive_max: 3, ..small };
         let limits = if tight { tight_limits } else { Limits { receive_max: 5, ..limits() } };
-        // 3.1.1 has no identifiers.
+        // MQTT 3.1.1 has no subscription identifiers.
         let old = if site == Site::Both { Version::V5 } else { Version::V311 };
         Self {
             site,
@@ -113,9 +113,9 @@ impl World {
         self.check()
     }
 
-    // ---- the shell
+    // ---- the I/O layer
 
-    /// Does what a reaction says, for the device that it was caused by.
+    /// Performs the effects of a reaction caused by `device`.
     fn shell(&mut self, device: Option<usize>, mut reaction: Reaction) {
         self.fault.spoil(&mut reaction);
         let lost = self.fault;
@@ -172,7 +172,7 @@ impl World {
         let connect = self.devices[device].connect(clean, expiry_s);
         let expiry_s = connect.session_expiry_s.unwrap_or(0).min(self.limits.session_expiry_max_s);
         if self.devices[device].link.is_some() {
-            // Taken over: what the old connection had under way is lost with it.
+            // A takeover loses the old connection's in-flight packets.
             self.oracle.disconnected(device, self.now, false, self.log.len());
         }
         let mut reaction = self.broker.connect(self.now, id, connect, anybody());
@@ -189,8 +189,8 @@ impl World {
         }
         self.oracle.connected(device, self.now, clean, expiry_s, present, self.log.len())?;
         if !present && !clean {
-            // It arrives: a client that did not ask for a new session and never hears of it takes it for the old one the next
-            // time, and there is nothing in the standard against that.
+            // Always deliver this CONNACK. A client that misses an unrequested new session later mistakes it for the
+            // old one, and the MQTT specification does not prevent that.
             self.on_disk = self.log.len();
             self.client(device, 1, false)?;
         }
@@ -208,13 +208,13 @@ impl World {
         self.oracle.disconnected(device, self.now, session_expiry_s.is_some(), self.log.len());
     }
 
-    /// SUBSCRIBE or UNSUBSCRIBE goes off.
+    /// Sends a SUBSCRIBE, or an UNSUBSCRIBE if `qos` is `None`.
     fn ask(&mut self, device: usize, index: usize, qos: Option<QoS>) {
         let Some(link) = self.devices[device].link.as_mut().filter(|l| l.welcome) else { return };
         let packet_id = super::super::pid(60_000);
         link.to_server.push_back(match qos {
             Some(qos) => {
-                // Who shares gets it for certain, or nobody knows whether it arrived.
+                // Shared subscriptions use at least QoS 1, because delivery could not be verified otherwise.
                 let qos = if FILTERS[index].starts_with('$') { qos.max(AtLeastOnce) } else { qos };
                 let filters = vec![filter(FILTERS[index], qos)];
                 let subscription_id = (self.site == Site::Both && FILTERS[index].starts_with('$')).then_some(SHARE_ID);
@@ -235,7 +235,7 @@ impl World {
         }
     }
 
-    /// The server takes packets of a client.
+    /// Passes a client's packets to the broker.
     fn server(&mut self, device: usize, packets: usize) -> Outcome {
         for _ in 0..packets {
             let Some(link) = self.devices[device].link.as_mut() else { return Ok(()) };
@@ -274,7 +274,7 @@ impl World {
             (publish.qos, publish.packet_id, number(&publish.payload), publish.retain);
         let topic = *TOPICS.iter().find(|t| ***t == *publish.topic).unwrap();
         let before = self.log.len();
-        // It is here already, and comes again only because it was refused.
+        // The message was already routed and is resent only because it was rejected.
         let here = publish.dup && self.devices[device].handed.remove(&payload);
         if qos != ExactlyOnce && payload != 0 && !here {
             self.oracle.routed(self.now, payload, topic, qos);
@@ -305,7 +305,7 @@ impl World {
         Ok(())
     }
 
-    /// With tight limits a message may not be retained, which only the broker knows.
+    /// Asks the broker whether the message is retained, since tight limits may have prevented that.
     fn is_retained(&self, topic: &str, payload: Payload) -> bool {
         match self.broker.retained.get(topic) {
             Some((kept, _)) => number(&kept.message.payload) == payload,
@@ -313,7 +313,7 @@ impl World {
         }
     }
 
-    /// The shell has stored some of a client's messages, or cannot.
+    /// Completes or fails the storing of some of a client's messages.
     fn store(&mut self, device: usize, pick: usize, count: usize, ok: bool, tell: bool) -> Outcome {
         let Some(link) = self.devices[device].link.as_mut() else { return Ok(()) };
         let id = link.id;
@@ -335,7 +335,7 @@ impl World {
             if tell {
                 let storing = link.storing.remove(at);
                 let there = storing.name.is_some_and(|name| self.window.contains(&name));
-                // A full outbox knows what it has; a busy one has not looked.
+                // A full outbox still detects duplicates; a busy one has not checked.
                 let refused = if there || pick % 2 == 1 { busy() } else { full() };
                 results.push((storing.packet_id, if storing.done { Ok(()) } else { refused }));
                 told.push(storing);
@@ -354,13 +354,13 @@ impl World {
         self.answer(device, &repeated, reaction)
     }
 
-    /// What is received and not released on this connection: its PUBREC may be repeated.
+    /// Returns the packet IDs received but not released on this connection, whose PUBREC may be repeated.
     fn received(&self, id: ConnectionId) -> Vec<PacketId> {
         let session = self.broker.slot_of(id).and_then(|slot| self.broker.sessions.get(slot));
         session.map(|s| s.inbound.received().map(|(id, _)| id).collect()).unwrap_or_default()
     }
 
-    /// QoS 2 is handed out when PUBREC is given: of what was stored now, and of those that had to wait for it.
+    /// Records QoS 2 messages as routed at their PUBREC: those just stored and those that waited for them.
     fn answer(&mut self, device: usize, repeated: &[PacketId], reaction: Reaction) -> Outcome {
         let before = self.log.len();
         let mut handed_out = Vec::new();
@@ -381,7 +381,7 @@ impl World {
         for (payload, topic, retain) in handed_out {
             let topic = *TOPICS.iter().find(|t| ***t == *topic).unwrap();
             if retain {
-                // Several at once: the last stays.
+                // Of several messages in one batch, the last is retained.
                 if self.is_retained(topic, payload) || self.limits.max_retained > 2 {
                     self.oracle.retained(topic, payload, before, self.log.len());
                 }
@@ -403,7 +403,7 @@ impl World {
         Ok(())
     }
 
-    /// A client takes packets that have arrived.
+    /// Passes received packets to a client.
     fn client(&mut self, device: usize, packets: usize, lazy: bool) -> Outcome {
         for _ in 0..packets {
             let Some(link) = self.devices[device].link.as_mut() else { return Ok(()) };
@@ -441,7 +441,7 @@ impl World {
         }
     }
 
-    /// Writes what is alive, a piece at a time; then drops what was before.
+    /// Runs one compaction step, and drops the old records after the last step.
     fn tidy(&mut self, max_bytes: usize) {
         let Some((began, cursor)) = self.tidying.take() else {
             self.tidying = Some((self.log.len(), TidyCursor::default()));
@@ -462,7 +462,7 @@ impl World {
 
     // ---- crashes and checks
 
-    /// What a broker has after this much of the log.
+    /// Returns a broker restored from the first `kept` records of the log.
     fn replayed(&self, kept: usize) -> Broker {
         let mut broker = Broker::new(self.limits.clone(), (self.connections + 2) << 32, Arc::new(Today::default()));
         for bytes in &self.log[self.start..kept] {
@@ -471,8 +471,8 @@ impl World {
         broker
     }
 
-    /// Everything ends at once. `part` of what nobody was promised is left; 4: a kill -9, all of it.
-    /// `long`: the outbox has forgotten the names by the next start.
+    /// Simulates a crash that preserves `part` quarters of the records no reply depends on (4 is a kill -9). If `long`,
+    /// the deduplication window expires before the next start.
     fn crash(&mut self, part: usize, long: bool) -> Outcome {
         self.same_state()?;
         let floor = self.promised.max(self.start);
@@ -506,7 +506,7 @@ impl World {
         Ok(())
     }
 
-    /// Bounds, and that what is counted is there.
+    /// Checks that the limits hold and the counters match the actual state.
     fn check(&self) -> Outcome {
         let (counts, limits) = (self.broker.counts(), &self.limits);
         let (mut queued, mut bytes) = (0, 0);
@@ -531,7 +531,7 @@ impl World {
         if booked != there {
             return Err(format!("booked as waiting: {booked:?}, but there is {there:?}"));
         }
-        // QoS 2 that was begun stays when its connection ends, and of what a crash left nobody knows whether it was.
+        // A started QoS 2 delivery outlives its connection, and after a crash it is unknown which ones had started.
         let shares = limits.guaranteed_bytes * self.devices.len();
         if counts.pot_bytes > limits.max_total_bytes + shares || counts.retained > limits.max_retained {
             return Err(format!("{counts:?}"));
@@ -539,14 +539,14 @@ impl World {
         Ok(())
     }
 
-    /// Lets everything come to rest, and checks that all promises were kept.
+    /// Runs until idle and checks that all guarantees were met.
     pub fn settle(&mut self) -> Outcome {
         self.all_are_awake()?;
         for device in 0..self.devices.len() {
             self.connect(device, false, 1_000)?;
         }
         self.rest()?;
-        // Before they connect anew, which would wake what was forgotten.
+        // Checked before reconnecting, which would hide a lost wake-up.
         self.nothing_waits()?;
         for device in 0..self.devices.len() {
             self.lose(device);
@@ -567,7 +567,8 @@ impl World {
         self.look_at_retained()
     }
 
-    /// Who has something to take knows it: else it would wait until its device comes again, which heals that.
+    /// Checks that every connection with pending output was woken. Otherwise it would stall until its device
+    /// reconnects.
     fn all_are_awake(&self) -> Outcome {
         for (device, link) in self.devices.iter().enumerate().filter_map(|(n, d)| Some((n, d.link.as_ref()?))) {
             let session = self.broker.slot_of(link.id).and_then(|slot| self.broker.sessions.get(slot));
@@ -631,7 +632,7 @@ fn given_up(broker: &Broker) -> u64 {
     broker.counts().dropped.full + broker.counts().dropped.total
 }
 
-/// All that is on disk of a broker's state, in a fixed order.
+/// Returns a broker's persistent state in a fixed order.
 fn state(broker: &Broker) -> Vec<String> {
     let (records, next) = broker.tidy(TidyCursor::default(), usize::MAX);
     assert!(next.is_none());

@@ -1,4 +1,4 @@
-//! Against a disk that answers when the test says so.
+//! Tests pending outbox writes against a disk whose commits the test controls.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ impl World {
         load
     }
 
-    /// Leaves no room in the disk's queue until the disk answers.
+    /// Fills the write queue until the disk completes a commit.
     fn fill_queue(&self) -> Receipt {
         self.load(1..35, 1_000_000).batch.submit().unwrap()
     }
@@ -102,7 +102,8 @@ async fn what_needs_its_name_on_disk_waits_for_the_journal_and_holds_back_what_c
     first.after = Some(position);
     world.push(first);
     world.push(world.load(2..3, 10));
-    // Written is not enough: after a power cut the message would come again under another name.
+    // The journal must be synced, not just written: after a power loss the message would be resent under a different
+    // ID.
     world.journal.written(position).await.unwrap();
     let begun = std::time::Instant::now();
     while world.poll().is_pending() && world.flights.sent == 0 {
@@ -125,14 +126,14 @@ async fn a_full_queue_is_tried_again_and_then_refused() {
     assert!(world.poll().is_pending());
     assert!(!world.flights.has_room(), "the sender waits");
     assert_eq!(world.flights.deadline(), Some(Instant::now() + BUSY_RETRY));
-    // There is room again.
+    // The queue has space again.
     world.hung.answer();
     assert!(world.poll().is_pending());
     advance(BUSY_RETRY).await;
     assert!(world.poll().is_pending());
     assert_eq!(world.hung.answer(), [1]);
     assert_eq!(world.landed().result, Ok(()));
-    // There is none for too long.
+    // The queue stays full for too long.
     let _receipt = world.fill_queue();
     world.push(world.load(2..3, 10));
     assert!(world.poll().is_pending());
@@ -141,7 +142,7 @@ async fn a_full_queue_is_tried_again_and_then_refused() {
     assert_eq!((refused.why, refused.reason), (Why::Busy, Reason::QUOTA_EXCEEDED));
 }
 
-/// The sender comes again with the first of them, and the topic must not have the second before it.
+/// The sender retries from the first message, so the second must not reach the topic before it.
 #[tokio::test(start_paused = true)]
 async fn what_is_behind_a_refused_flight_is_not_stored() {
     let mut world = World::new();
@@ -151,13 +152,13 @@ async fn what_is_behind_a_refused_flight_is_not_stored() {
     assert!(world.poll().is_pending());
     advance(BUSY_MAX + Duration::from_millis(1)).await;
     assert!(world.landed().result.is_err());
-    // There is room again.
+    // The queue has space again.
     world.hung.answer();
     advance(BUSY_RETRY).await;
     assert!(!world.flights.has_room());
     let second = world.landed();
     assert_eq!((ids(&second), second.result.is_err()), (vec![2], true));
-    // What is read after that is taken.
+    // Messages read afterward are accepted.
     assert!(world.flights.has_room());
     world.push(world.load(3..4, 10));
     assert!(world.poll().is_pending());
